@@ -29,6 +29,7 @@ use blixard_host::inventory::{InventoryError, MachineId};
 use blixard_host::nix::{self, NixCommand, PeerFetcher};
 use blixard_host::run_dir::{Account, FileError, RunDir};
 use blixard_host::systemd::{self, Systemd, Units, UnitsError};
+use blixard_sys::durable;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -313,7 +314,7 @@ where
     make_dir(&RunDir::new(&config.node.run_dir).volume_jobs(), 0o700)?;
     make_dir(&raft_dir, 0o700)?;
     // Sync the parent so that the new directory entry survives a power failure.
-    let synced = std::fs::File::open(&config.node.data_dir).and_then(|dir| dir.sync_all());
+    let synced = durable::sync_directory(&config.node.data_dir);
     synced.map_err(|source| AgentError::MakeDir { path: config.node.data_dir.clone(), source })?;
 
     let data = Data::open(raft_dir.clone())?;

@@ -23,6 +23,7 @@ use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
+use blixard_sys::durable;
 use rustix::fs::FlockOperation;
 
 pub use self::disk::{FIRMWARE_VARIABLES, Selection};
@@ -197,7 +198,7 @@ impl PreparedImport {
             file.sync_all()?;
             volumes.create_directory(instance, owner).map_err(io::Error::other)?;
             seed::link(file, target)?;
-            let synced = [directory, volumes.root()].into_iter().try_for_each(|path| File::open(path)?.sync_all());
+            let synced = [directory, volumes.root()].into_iter().try_for_each(durable::sync_directory);
             synced.inspect_err(|_| drop(fs::remove_file(target)))
         };
         // The directory is removed only if it is empty.

@@ -1,19 +1,17 @@
 //! `blixard backup` and `blixard restore`.
 
 use std::fmt::Write as _;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::io::Write as _;
+use std::path::PathBuf;
 
 use blixard_core::state::BeginEpochError;
 use blixard_core::types::Level;
 use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
 use blixard_proto::api as proto;
 use blixard_sys::amounts;
+use blixard_sys::durable::NewFile;
 use blixard_sys::duration::age;
 use clap::Args;
-use rustix::fs::{CWD, RenameFlags};
 
 use super::offline::{OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::connect;
@@ -52,13 +50,16 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::BackupRequest { freshness: options.freshness().into() };
     let mut pieces = client.backup(request).await.map_err(CliError::Rpc)?.into_inner();
-    let unfinished = PartialFile::next_to(file).map_err(failed)?;
+    let mut temporary = file.as_os_str().to_owned();
+    temporary.push(format!(".{}.unfinished", std::process::id()));
+    let unfinished = NewFile::create(temporary.into()).map_err(failed)?;
     let mut out = &unfinished.file;
     while let Some(piece) = pieces.message().await.map_err(CliError::Rpc)? {
         out.write_all(&piece.bytes).map_err(failed)?;
     }
+    // A write that fails late must not look like a damaged backup.
     unfinished.file.sync_all().map_err(failed)?;
-    let head = recovery::verify(&unfinished.path).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
+    let head = recovery::verify(&unfinished.temporary).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
     options.output.print_message(&format!(
@@ -68,36 +69,6 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
         file.display(),
         head.position.index
     ))
-}
-
-/// A partly written file, which is removed on drop.
-struct PartialFile {
-    path: PathBuf,
-    file: File,
-}
-
-impl PartialFile {
-    fn next_to(file: &Path) -> io::Result<Self> {
-        let mut path = file.as_os_str().to_owned();
-        path.push(format!(".{}.unfinished", std::process::id()));
-        let path = PathBuf::from(path);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-        Ok(Self { path, file })
-    }
-
-    /// Renames the file to `name` and syncs the directory. Fails if `name` exists.
-    fn persist(&self, name: &Path) -> io::Result<()> {
-        rustix::fs::renameat_with(CWD, &self.path, CWD, name, RenameFlags::NOREPLACE)?;
-        let directory = name.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(directory)?.sync_all()
-    }
-}
-
-impl Drop for PartialFile {
-    fn drop(&mut self) {
-        // After `persist`, there is nothing to remove.
-        let _ = fs::remove_file(&self.path);
-    }
 }
 
 pub fn restore(args: &RestoreArgs) -> CliResult {

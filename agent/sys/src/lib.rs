@@ -1,9 +1,10 @@
-//! Process-level utilities for all crates that do IO: clocks, background threads, bounded reads, heap trimming, and
-//! the text of errors and amounts.
+//! Process-level utilities for all crates that do IO: clocks, background threads, bounded reads, durable writes,
+//! heap trimming, and the text of errors and amounts.
 
 pub mod amounts;
 pub mod background;
 pub mod boot_time;
+pub mod durable;
 pub mod duration;
 mod error_text;
 pub mod input;

@@ -4,6 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use blixard_sys::durable;
 use redb::StorageBackend;
 use redb::backends::FileBackend;
 use rustix::fs::Advice;
@@ -95,8 +96,7 @@ impl StoreDir for FsStoreDir {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let directory = self.0.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(directory)?.sync_all()
+        durable::sync_parent(&self.0)
     }
 
     fn path(&self, name: StoreFile) -> PathBuf {

@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use blixard_sys::durable;
+
 use super::WalError;
 
 const LOCK: &str = "lock";
@@ -90,7 +92,7 @@ impl WalDir {
             fs::create_dir_all(&path)?;
             for parent in missing.iter().filter_map(|made| made.parent()) {
                 let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-                File::open(parent)?.sync_all()?;
+                durable::sync_directory(parent)?;
             }
             let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK))?;
             Ok((File::open(&path)?, lock))
@@ -111,7 +113,7 @@ impl WalDir {
     /// Fails if the directory cannot be removed.
     pub fn remove(self) -> Result<(), WalError> {
         let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let removed = fs::remove_dir_all(&self.path).and_then(|()| File::open(parent)?.sync_all());
+        let removed = fs::remove_dir_all(&self.path).and_then(|()| durable::sync_directory(parent));
         removed.map_err(|source| WalError::OpenDirectory { path: self.path.clone(), source })
     }
 }

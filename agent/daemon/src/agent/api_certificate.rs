@@ -9,8 +9,8 @@ use std::time::Duration;
 use blixard_cluster::pki::{Clock, NodeIdentity};
 use blixard_cluster::transport::Transport;
 use blixard_core::types::Hash;
+use blixard_sys::durable;
 
-use super::data;
 use super::inbound::InboundHandler;
 use crate::api::Service;
 
@@ -46,7 +46,7 @@ impl ApiCertificate {
                     certificate = next.issued.certificate.clone();
                     delay = RETRY_DELAY.0;
                     self.publish(Some(next));
-                    if let Err(error) = data::write_atomic(&self.dir, FILE, &certificate) {
+                    if let Err(error) = durable::replace(&self.dir.join(FILE), &certificate) {
                         tracing::warn!(%error, "cannot store the API certificate");
                     }
                     tokio::time::sleep(CHECK_INTERVAL).await;

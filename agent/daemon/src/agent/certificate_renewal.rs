@@ -20,8 +20,8 @@ use blixard_cluster::server::{Handle, ProposeError};
 use blixard_cluster::transport::Transport;
 use blixard_core::command::Command;
 use blixard_core::types::{Hash, RotationStep};
+use blixard_sys::durable;
 
-use super::data;
 use super::inbound::InboundHandler;
 
 /// File name in the data directory. The enrollment in the store keeps the certificate that the node joined with.
@@ -204,6 +204,6 @@ impl Renewer {
 
     fn persist(&self, identity: &NodeIdentity) -> io::Result<()> {
         let bytes = postcard::to_stdvec(identity).expect("an identity is always serializable");
-        data::write_atomic(&self.dir, FILE, &bytes)
+        durable::replace(&self.dir.join(FILE), &bytes)
     }
 }

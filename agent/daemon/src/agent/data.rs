@@ -1,7 +1,5 @@
 //! Opens and validates a host's on-disk data. A server has a WAL and a store; other hosts store only their enrollment.
 
-use std::fs::File;
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -145,18 +143,4 @@ impl Data {
         drop(store.reset(enrollment).map_err(AgentError::OpenStore)?);
         Self::open(dir)
     }
-}
-
-/// Atomically creates or replaces a small file in `dir`: a crash leaves either the old or the new contents.
-///
-/// # Errors
-/// Fails on a disk error.
-pub fn write_atomic(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let path = dir.join(name);
-    let unfinished = dir.join(format!("{name}.unfinished"));
-    let mut file = File::create(&unfinished)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(&unfinished, &path)?;
-    File::open(dir)?.sync_all()
 }

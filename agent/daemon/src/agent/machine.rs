@@ -11,8 +11,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
 use blixard_host::inventory::MachineId;
-
-use super::data;
+use blixard_sys::durable;
 
 /// File name in the data directory. The file has one line: the id of the machine that owns the data.
 const FILE: &str = "machine";
@@ -105,7 +104,7 @@ pub fn quarantine(dir: &Path, why: QuarantineReason) -> Result<(), MachineError>
 }
 
 fn write(dir: &Path, line: &str) -> Result<(), MachineError> {
-    let written = data::write_atomic(dir, FILE, format!("{line}\n").as_bytes());
+    let written = durable::replace(&dir.join(FILE), format!("{line}\n").as_bytes());
     written.map_err(|source| MachineError::Write { path: dir.join(FILE), source })
 }
 

@@ -22,6 +22,7 @@ use blixard_core::format::Unreadable;
 use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader};
 use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, NodeRole, RaftId, Term};
 use blixard_host::volumes::{VolumeDir, VolumesError};
+use blixard_sys::durable;
 use rustix::fs::{CWD, RenameFlags};
 
 use super::data::{self, Data, Replica};
@@ -385,12 +386,11 @@ fn replace_data(
     let (mut log, _) = Wal::open(&unfinished.join(data::WAL)).map_err(RecoveryError::WriteWal)?;
     let mut store = Store::create(&unfinished.join(data::STORE)).map_err(RecoveryError::WriteStore)?;
     fill(&mut log, &mut store)?;
-    let sync = |dir: &Path| File::open(dir)?.sync_all();
-    sync(&unfinished).map_err(failed)?;
+    durable::sync_directory(&unfinished).map_err(failed)?;
     // Move the new data to the archive's path, so that a single exchange completes the swap.
     fs::rename(&unfinished, kept).map_err(failed)?;
     let exchange = || {
-        sync(&config.node.data_dir)?;
+        durable::sync_directory(&config.node.data_dir)?;
         Ok(rustix::fs::renameat_with(CWD, kept, CWD, dir, RenameFlags::EXCHANGE)?)
     };
     if let Err(source) = exchange() {
@@ -398,7 +398,7 @@ fn replace_data(
         let _ = fs::remove_dir_all(kept);
         return Err(RecoveryError::Exchange { path: kept.to_owned(), source });
     }
-    sync(&config.node.data_dir).map_err(failed)
+    durable::sync_directory(&config.node.data_dir).map_err(failed)
 }
 
 /// Returns the archive directory for the data of a past epoch.

@@ -3,15 +3,13 @@
 //! A reboot deletes the records of jobs. The events that are still owed are therefore listed in the data directory.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use blixard_cluster::server::Handle;
 use blixard_core::command::AuditAction;
 use blixard_host::run_dir;
 use blixard_proto::api::VolumeJob;
-use blixard_sys::error_chain;
+use blixard_sys::{durable, error_chain};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -108,18 +106,12 @@ async fn update_list(
     }
     owes.extend(inherited.clone());
     if owes != stored
-        && let Ok(Err(error)) = spawn_blocking(move || store(&path, &owes)).await
+        && let Ok(Err(error)) = spawn_blocking(move || durable::replace(&path, &serde_json::to_vec(&owes)?)).await
     {
         // The next step tries again, and the status reports a failing disk.
         tracing::debug!(error = error_chain(&error), "cannot store the owed events of volume jobs");
     }
     Some(inherited)
-}
-
-fn store(path: &Path, events: &Events) -> io::Result<()> {
-    run_dir::write(path, events).map_err(io::Error::other)?;
-    // The file and its directory entry must survive a power cut.
-    path.ancestors().take(2).try_for_each(|path| File::open(path)?.sync_all())
 }
 
 impl Event {

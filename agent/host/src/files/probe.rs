@@ -1,10 +1,10 @@
 //! Tests whether a file system still stores data.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use blixard_sys::durable;
 use rustix::fs::{FallocateFlags, StatVfsMountFlags, fallocate, statvfs};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -73,7 +73,7 @@ pub fn probe(directory: &Path, spare_bytes: u64) -> Condition {
         if statvfs(directory)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
             return Err(Errno::ROFS.into());
         }
-        File::open(directory)?.sync_all()
+        durable::sync_directory(directory)
     };
     let Err(error) = write() else { return Condition::Working };
     Condition::of_error(&error).or_else(|| Condition::of_error(&inspect().err()?)).unwrap_or_default()

@@ -18,7 +18,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use blixard_core::untrusted::abbreviate_lines;
-use blixard_sys::error_chain;
+use blixard_sys::{durable, error_chain};
 use rustix::fs::{AtFlags, CWD, linkat};
 
 use super::Contents;
@@ -92,7 +92,7 @@ pub fn create_missing(runner: &Runner, directory: &Path, owner: &AccountIds) -> 
                 _ = fs::remove_file(&path);
             }
             link(file, &path)?;
-            File::open(directory)?.sync_all()
+            durable::sync_directory(directory)
         };
         owner.with_user(install)?.map_err(|source| SeedError::Create { image: word(&volume.image), source })?;
     }

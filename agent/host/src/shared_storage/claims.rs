@@ -15,6 +15,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::Hash;
+use blixard_sys::durable;
 
 use super::{ROOT, SharedStorage, StorageError};
 use crate::fence::unsynced::Record;
@@ -52,7 +53,7 @@ fn add(storage: &SharedStorage, run: &Record) -> Result<Vec<Claim>, StorageError
         let user = other.instance().to_owned();
         return Err(StorageError::InUse { image, user, claim: other.path.clone() });
     }
-    File::open(&directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+    durable::sync_directory(&directory).map_err(failed)?;
     Ok(others)
 }
 

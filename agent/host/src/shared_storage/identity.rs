@@ -4,15 +4,15 @@
 //! its launcher refuses a start, because every VM would look new on that storage and get empty volumes.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
+use std::fs::Permissions;
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::limits;
 use blixard_core::types::Hash;
+use blixard_sys::durable::NewFile;
 use blixard_sys::input;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{ROOT, StorageError};
 use crate::run_dir::{self, FileError, RunDir};
@@ -36,20 +36,13 @@ pub(super) fn read_or_create(mount_point: &Path) -> io::Result<Hash> {
     }
     let id = random_hex(32);
     let target = path(mount_point);
-    let temporary = target.with_extension(&id);
-    let create = || -> io::Result<()> {
-        let mut file = File::create_new(&temporary)?;
+    let created = NewFile::create(target.with_extension(&id)).and_then(|mut new| {
         // Some file systems have fixed modes.
-        _ = file.set_permissions(Permissions::from_mode(0o644));
-        writeln!(file, "{id}")?;
-        file.sync_all()?;
-        // Neither call replaces the id of a host that was faster. NFS has only the first, and SMB only the second.
-        fs::hard_link(&temporary, &target)
-            .or_else(|_| Ok::<_, io::Error>(renameat_with(CWD, &temporary, CWD, &target, RenameFlags::NOREPLACE)?))?;
-        File::open(mount_point.join(ROOT))?.sync_all()
-    };
-    let created = create();
-    _ = fs::remove_file(&temporary);
+        _ = new.file.set_permissions(Permissions::from_mode(0o644));
+        writeln!(new.file, "{id}")?;
+        new.persist(&target)
+    });
+    // Another host may have been faster.
     read(mount_point).map_err(|error| created.err().unwrap_or(error))
 }
 

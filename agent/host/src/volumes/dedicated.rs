@@ -23,6 +23,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
+use blixard_sys::durable;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::process::geteuid;
 
@@ -108,7 +109,7 @@ impl VolumeDir {
             fs::set_permissions(&directory, Permissions::from_mode(STICKY | 0o770))?;
             DirBuilder::new().recursive(true).mode(0o700).create(directory.join(AREA))?;
             self.area(&name).ok_or_else(|| io::Error::other("it is not a directory that belongs to root"))?;
-            sync(&directory)
+            durable::sync_directory(&directory)
         };
         create().map(|()| true).map_err(|source| VolumesError::Stage { path: directory.join(AREA), source })
     }
@@ -156,7 +157,7 @@ impl VolumeDir {
         let [next, leaving, arriving] = [NEXT, LEAVING, ARRIVING].map(|step| area.join(step));
         let finish = || -> io::Result<Option<String>> {
             let mut aside = None;
-            sync(area)?;
+            durable::sync_directory(area)?;
             if next.exists() || leaving.exists() {
                 DirBuilder::new().recursive(true).mode(0o700).create(&leaving)?;
                 move_files(&directory, &leaving)?;
@@ -169,14 +170,14 @@ impl VolumeDir {
                 ignore_missing(fs::remove_file(self.note_path(name)))?;
                 ignore_missing(fs::rename(&next, &arriving))?;
                 notes.sync()?;
-                sync(area)?;
+                durable::sync_directory(area)?;
             }
             if arriving.exists() {
                 move_files(&arriving, &directory)?;
                 ignore_missing(fs::rename(self.note_path(&format!("{STAGED_PREFIX}{name}")), self.note_path(name)))?;
                 notes.sync()?;
                 fs::remove_dir(&arriving)?;
-                sync(area)?;
+                durable::sync_directory(area)?;
             }
             Ok(aside)
         };
@@ -191,8 +192,8 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
             fs::rename(entry.path(), to.join(entry.file_name()))?;
         }
     }
-    sync(to)?;
-    sync(from)
+    durable::sync_directory(to)?;
+    durable::sync_directory(from)
 }
 
 /// Makes a hard link to a file or symlink, or a verified copy if `to` is on another file system.
@@ -215,8 +216,4 @@ pub(super) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     let progress = Progress::default();
     let checksum = copy(&mut FileDisk::whole(&source)?, &target, &progress).map_err(io::Error::other)?;
     verify_copy(&target, &checksum, &progress).map_err(io::Error::other)
-}
-
-fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, NodeName, StorePath, Timestamp};
+use blixard_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::backup_history::BackupHistory;
@@ -254,15 +255,9 @@ impl Notes<'_> {
         self.directory.sync_all()
     }
 
+    #[expect(clippy::unused_self, reason = "it proves that the notes are locked")]
     pub(super) fn write_json(&self, path: &Path, value: &impl Serialize) -> Result<(), VolumesError> {
-        let write = || -> io::Result<()> {
-            let temporary = path.with_extension("tmp");
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(value)?)?;
-            file.sync_all()?;
-            fs::rename(&temporary, path)?;
-            self.sync()
-        };
+        let write = || durable::replace(path, &serde_json::to_vec(value)?);
         write().map_err(|source| VolumesError::Note { path: path.to_owned(), source })
     }
 }

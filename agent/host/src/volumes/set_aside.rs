@@ -3,13 +3,13 @@
 //! Only an operator deletes one. A former standby's copy may instead become the start of a new copy of the same volumes.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId, Timestamp};
-use blixard_sys::wall_clock;
+use blixard_sys::{durable, wall_clock};
 use serde::{Deserialize, Serialize};
 
 use super::claim::Claim;
@@ -256,7 +256,7 @@ impl VolumeDir {
             ignore_missing(fs::remove_file(self.note_path(name)))?;
         }
         self.notify_agent();
-        File::open(self.root())?.sync_all()
+        durable::sync_directory(self.root())
     }
 
     /// Marks each former standby's copy as a conflict if the volumes of `primary` have been damaged since it was set aside.
@@ -316,7 +316,7 @@ impl VolumeDir {
     /// Returns any file system error.
     pub fn reuse_copy(&self, copy: &Reusable, images: &Path) -> io::Result<()> {
         fs::rename(&copy.path, images)?;
-        File::open(images.parent().unwrap_or(images))?.sync_all()?;
+        durable::sync_parent(images)?;
         self.remove_orphaned_note(&copy.name)
     }
 }

@@ -12,6 +12,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
+use blixard_sys::durable;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::dedicated::link_or_copy;
@@ -105,7 +106,7 @@ impl Staged {
             let opened_up = fs::set_permissions(&self.path, Permissions::from_mode(0o750));
             opened_up.and_then(|()| self.owner.chown(&self.path)).map_err(self.error())?;
         }
-        File::open(&self.path).and_then(|directory| directory.sync_all()).map_err(self.error())?;
+        durable::sync_directory(&self.path).map_err(self.error())?;
         let name = staged_name(&self.instance);
         let images = self.volumes.images(&name)?.unwrap_or_default();
         let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
@@ -196,7 +197,7 @@ impl VolumeDir {
         // The replacement has happened. If the note is lost from here on, the volumes only get new ids.
         let finished = fs::rename(self.note_path(&staged), self.note_path(&name))
             .and_then(|()| notes.sync())
-            .and_then(|()| File::open(&self.0)?.sync_all());
+            .and_then(|()| durable::sync_directory(&self.0));
         finished.map_err(|source| VolumesError::Unsynced { path, source })?;
         if previous.is_some() {
             self.record_reason(&notes, &aside_name, previous_note, Reason::Replaced);

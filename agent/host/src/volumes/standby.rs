@@ -1,12 +1,13 @@
 //! The directories of standby copies, and their exchange with an instance's volumes when the roles swap.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId};
+use blixard_sys::durable;
 
 use super::note::Note;
 use super::set_aside::Reason;
@@ -188,7 +189,7 @@ fn hand_over(from: &Path, to: &Path, owner: &AccountIds) -> io::Result<()> {
     fs::set_permissions(from, Permissions::from_mode(0o750))?;
     owner.chown(from)?;
     fs::rename(from, to)?;
-    File::open(to.parent().unwrap_or(to))?.sync_all()
+    durable::sync_parent(to)
 }
 
 /// Durably makes the files `names` of the directory `from` appear in `to`. They also stay in `from`, which is therefore
@@ -202,7 +203,7 @@ fn link_all(from: &Path, names: &BTreeSet<String>, to: &Path) -> io::Result<()> 
     }
     // A rename between two links to one file does nothing.
     ignore_missing(fs::remove_file(&temporary))?;
-    to.ancestors().take(2).try_for_each(|directory| File::open(directory)?.sync_all())
+    to.ancestors().take(2).try_for_each(durable::sync_directory)
 }
 
 fn file_names(directory: &Path) -> io::Result<BTreeSet<String>> {

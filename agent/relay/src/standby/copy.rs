@@ -7,8 +7,8 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write as _};
+use std::fs::{self, DirBuilder};
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -22,7 +22,7 @@ use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::set_aside::Reason;
 use blixard_host::volumes::watch::Fork;
-use blixard_sys::wall_clock;
+use blixard_sys::{durable, wall_clock};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
@@ -253,21 +253,15 @@ impl Copy {
 
     pub fn create(&self) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(self.images())?;
-        self.directory.ancestors().take(3).try_for_each(sync_directory)
+        self.directory.ancestors().take(3).try_for_each(durable::sync_directory)
     }
 
     /// Durably changes the record. If that fails, the record stays as it was.
     pub fn update(&mut self, change: impl FnOnce(&mut Stored)) -> Result<(), CopyError> {
         let mut stored = self.stored.clone();
         change(&mut stored);
-        let write = || {
-            let temporary = self.directory.join("copy.tmp");
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(&Encoded::from(stored.clone()))?)?;
-            file.sync_all()?;
-            fs::rename(temporary, self.directory.join(RECORD))?;
-            sync_directory(&self.directory)
-        };
+        let write =
+            || durable::replace(&self.directory.join(RECORD), &serde_json::to_vec(&Encoded::from(stored.clone()))?);
         if stored != self.stored {
             write().map_err(self.error())?;
             self.stored = stored;
@@ -279,7 +273,7 @@ impl Copy {
     pub fn sync(&mut self) -> Result<(), CopyError> {
         let sync = |entry: io::Result<fs::DirEntry>| open_file(&entry?.path(), OFlags::RDONLY)?.sync_all();
         let synced = fs::read_dir(self.images()).and_then(|mut entries| entries.try_for_each(sync));
-        synced.and_then(|()| sync_directory(&self.images())).map_err(|error| self.lose_writes(error))
+        synced.and_then(|()| durable::sync_directory(&self.images())).map_err(|error| self.lose_writes(error))
     }
 
     /// Records that the disk has lost writes, and returns the `error` that shows it.
@@ -464,14 +458,10 @@ pub fn identities(directory: &Path, images: &[ImageSpec]) -> BTreeMap<String, Fi
     images.iter().filter_map(identity).collect()
 }
 
-pub fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
-}
-
 /// Durably removes a directory, if it exists.
 fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync_directory(path.parent().unwrap_or(path))),
+        removed => removed.and_then(|()| durable::sync_parent(path)),
     }
 }

@@ -11,9 +11,9 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
+use blixard_sys::durable;
 use rustix::fs::OFlags;
 
-use super::copy::sync_directory;
 use crate::chunks::CHUNK_BYTES;
 use crate::image::{ChunkBuffer, next_data, open_file, write_sparse};
 use crate::wire::ImageSpec;
@@ -51,7 +51,7 @@ impl Undo {
             file.set_len(bytes)?;
             // A relay that was killed may have left marks that are not on disk yet.
             file.sync_all()?;
-            directory.join(part).ancestors().take(3).try_for_each(sync_directory).map(|()| file)
+            directory.join(part).ancestors().take(3).try_for_each(durable::sync_directory).map(|()| file)
         };
         let data = open("data", image.bytes)?;
         let map = open("blocks", image.bytes.div_ceil(BLOCK_BYTES))?;

@@ -16,6 +16,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
+use blixard_sys::durable;
 use rustix::fs::{SeekFrom, seek};
 
 use super::Store;
@@ -176,7 +177,7 @@ impl Directory {
                 .and_then(|mut file| file.write_all(&json).and_then(|()| file.sync_all()))
                 .map_err(&written)?;
         }
-        sync(&path).map_err(written).map(|()| metadata)
+        durable::sync_directory(&path).map_err(written).map(|()| metadata)
     }
 }
 
@@ -230,7 +231,7 @@ impl Store for Directory {
                 .recursive(true)
                 .mode(0o700)
                 .create(&own)
-                .and_then(|()| sync(&self.root))
+                .and_then(|()| durable::sync_directory(&self.root))
                 .map_err(&written)?;
         }
         if self.lock.is_none() {
@@ -262,7 +263,8 @@ impl Store for Directory {
         progress: &Progress,
     ) -> Result<BackupMetadata, OperationError> {
         let publish = |metadata| {
-            let renamed = fs::rename(self.path(UNFINISHED), self.path(name)).and_then(|()| sync(&self.own_path()));
+            let renamed = fs::rename(self.path(UNFINISHED), self.path(name))
+                .and_then(|()| durable::sync_directory(&self.own_path()));
             renamed.map(|()| metadata).map_err(OperationError::writing(self.own_path()))
         };
         // If the removal fails, the next backup retries it.
@@ -349,7 +351,8 @@ impl Store for Directory {
         let removing = self.path(REMOVING);
         entries.iter().try_for_each(|Entry { name, .. }| {
             // After a power failure, the backup must not reappear without some of its files.
-            let renamed = fs::rename(self.path(name), &removing).and_then(|()| sync(&self.own_path()));
+            let renamed =
+                fs::rename(self.path(name), &removing).and_then(|()| durable::sync_directory(&self.own_path()));
             renamed.and_then(|()| fs::remove_dir_all(&removing)).map_err(OperationError::writing(self.path(name)))
         })
     }
@@ -370,10 +373,6 @@ fn parse_copy_name(name: &str) -> Option<(u64, &str)> {
 
 fn short_hash(bytes: &[u8]) -> String {
     Checksum::of(bytes).to_string()[..HASH_DIGITS].to_owned()
-}
-
-fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }
 
 /// Returns the bytes of a file outside its holes. Unlike its allocated size, this is not reduced by compression.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use blixard_core::limits;
 use blixard_core::types::VmName;
-use blixard_sys::input;
+use blixard_sys::{durable, input};
 
 use super::AdoptError;
 use super::source::SourceName;
@@ -42,7 +42,7 @@ impl AdoptionRecord {
             let mut file = File::create(&self.path)?;
             file.write_all(vm.as_str().as_bytes())?;
             file.sync_all()?;
-            directory.ancestors().take(2).try_for_each(|directory| File::open(directory)?.sync_all())
+            directory.ancestors().take(2).try_for_each(durable::sync_directory)
         };
         // A partial record would keep the old VM from restarting.
         attempt().inspect_err(|_| drop(fs::remove_file(&self.path))).map_err(|source| self.error(source))
