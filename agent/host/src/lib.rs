@@ -2,7 +2,6 @@
 
 pub mod account;
 pub mod backup;
-mod command;
 pub mod console;
 pub mod disk_watch;
 pub mod fence;

@@ -133,10 +133,14 @@ impl NixCommand {
 impl NixStore for NixCommand {
     async fn realise(&self, path: &StorePath) -> Result<(), NixError> {
         let copied = self.copy(path).await;
-        let realised =
-            tokio::time::timeout(self.download_timeout, self.program.run(&["--realise", path.as_str()])).await;
-        let late = |_| NixError::TimedOut { path: path.clone(), seconds: self.download_timeout.as_secs() };
-        let Err(complaint) = realised.map_err(late)?? else { return Ok(()) };
+        let realised = self.program.run(&["--realise", path.as_str()], self.download_timeout).await;
+        let realised = realised.map_err(|source| match source.kind() {
+            io::ErrorKind::TimedOut => {
+                NixError::TimedOut { path: path.clone(), seconds: self.download_timeout.as_secs() }
+            }
+            _ => NixError::Start { source },
+        });
+        let Err(complaint) = realised? else { return Ok(()) };
         let complaint = match copied {
             Some(Err(reason)) => {
                 format!("no other host provided the path ({reason}), and no substituter has it: {complaint}")

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use blixard_core::state::is_in_future;
 use blixard_core::types::{Hash, TaskName, Timestamp};
 use blixard_proto::api as proto;
+use blixard_sys::program::run_tool;
 use clap::Args;
 
 use crate::client::{Client, connect};
@@ -138,10 +139,7 @@ async fn last_run(client: &mut Client, name: &TaskName) -> Result<Option<LastRun
 
 /// Returns the start of this host's timer for `name`, or `None` if it is inactive or systemd does not respond.
 fn timer_start(name: &TaskName) -> Option<TimerStart> {
-    let show = |arguments: &[&str]| {
-        let output = Command::new("systemctl").arg("show").args(arguments).output().ok()?;
-        String::from_utf8(output.stdout).ok()
-    };
+    let show = |arguments: &[&str]| run_tool(Command::new("systemctl").arg("show").args(arguments), "").ok();
     let started = "--property=ActiveState,ActiveEnterTimestampMonotonic";
     let timer = show(&[started, "--property=LastTriggerUSecMonotonic", &format!("blixard-due-{name}.timer")])?;
     let target = show(&[started, "timers.target"])?;
@@ -203,16 +201,8 @@ fn next(calendar: &str, after: Duration) -> Result<Option<Duration>, CliError> {
 }
 
 fn next_with(analyze: &mut Command, calendar: &str, after: Duration) -> Result<Option<Duration>, CliError> {
-    let output = analyze
-        .args(["calendar", &format!("--base-time=@{}", after.as_secs()), "--", calendar])
-        .env("LC_ALL", "C")
-        .output()
-        .map_err(CliError::Calendar)?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(CliError::Calendar(std::io::Error::other(stderr)));
-    }
-    Ok(parse_next_elapse(&String::from_utf8_lossy(&output.stdout)))
+    analyze.args(["calendar", &format!("--base-time=@{}", after.as_secs()), "--", calendar]).env("LC_ALL", "C");
+    Ok(parse_next_elapse(&run_tool(analyze, "").map_err(CliError::Calendar)?))
 }
 
 /// Parses the output of `systemd-analyze calendar`, which adds a UTC line if the host uses another time zone.

@@ -1,5 +1,5 @@
 //! Process-level utilities for all crates that do IO: clocks, background threads, bounded reads, durable writes,
-//! heap trimming, and the text of errors and amounts.
+//! running programs, heap trimming, and the text of errors and amounts.
 
 pub mod amounts;
 pub mod background;
@@ -9,6 +9,7 @@ pub mod duration;
 mod error_text;
 pub mod input;
 pub mod memory;
+pub mod program;
 pub mod wall_clock;
 
 pub use error_text::{ErrorText, error_chain};

@@ -4,7 +4,6 @@ use super::source::Source;
 
 /// The modules of `blixard-host`, from the bottom up. Each may import only earlier ones.
 const HOST: &[&str] = &[
-    "command",
     "process",
     "shell",
     "files",

@@ -4,14 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 
 use blixard_core::limits::NOTIFICATION_SECRET;
 use blixard_core::untrusted::abbreviate;
 use blixard_sys::input;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::Command;
+use blixard_sys::program::{self, Keep};
 
 use super::message::{Message, Status};
 use crate::config::notifications::template::Markup;
@@ -25,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_NTFY_BYTES: usize = 4000;
 /// How much of a program's output is kept, and how much of that an error quotes. A secret that starts in the quoted
 /// part must be kept whole, to be recognised.
-const MAX_OUTPUT_BYTES: u64 = 16 << 10;
+const MAX_OUTPUT_BYTES: usize = 16 << 10;
 const MAX_ERROR_BYTES: usize = 300;
 /// The exit status with which a mail program refuses its input; see sysexits(3).
 const EX_DATAERR: i32 = 65;
@@ -88,7 +87,8 @@ pub async fn send(target: &Target, message: &Message) -> Result<(), Failure> {
                 ("BLIXARD_TITLE", &message.title()),
                 ("BLIXARD_JSON", &message.json().to_string()),
             ]);
-            let Output { status, errors, .. } = run(command, "the command", &message.email()).await?;
+            let Output { status, stderr, .. } = run(command, "the command", &message.email()).await?;
+            let errors = String::from_utf8_lossy(&stderr);
             match status.code() {
                 Some(0) => Ok(()),
                 Some(EX_DATAERR) => Err(Failure::Refused(describe_exit("the command", status, &errors))),
@@ -167,11 +167,13 @@ impl Request {
         // After a long response, the status would be in the discarded part of the standard output.
         curl.args(["--user-agent", "blixard", "--write-out", "%{stderr}\n%{http_code}", "--config", "-"]);
         let output = run(curl, "curl", &lines.concat()).await?;
-        let (errors, status) = output.errors.rsplit_once('\n').unwrap_or_default();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let (errors, status) = stderr.rsplit_once('\n').unwrap_or_default();
         if !output.status.success() {
             return Err(Failure::Target(describe_exit("curl", output.status, errors)));
         }
-        let cause = with_detail(format!("HTTP status {status}"), &excerpt::excerpt(&output.text, &self.secrets));
+        let response = String::from_utf8_lossy(&output.stdout);
+        let cause = with_detail(format!("HTTP status {status}"), &excerpt::excerpt(&response, &self.secrets));
         match status.parse::<u16>() {
             Ok(200..300) => Ok(()),
             Ok(300..400) => Err(Failure::Target(format!("HTTP status {status}; redirects are not followed"))),
@@ -204,33 +206,11 @@ fn quote(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n").replace('\r', "\\r")
 }
 
-/// How a program has exited, and the start of what it has printed.
-struct Output {
-    status: ExitStatus,
-    text: String,
-    errors: String,
-}
-
-/// Runs a program with `input`. It is killed at the timeout.
-async fn run(mut command: Command, name: &str, input: &str) -> Result<Output, String> {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child =
-        command.env_remove("NOTIFY_SOCKET").spawn().map_err(|error| format!("cannot start {name}: {error}"))?;
-    let mut stdin = child.stdin.take().expect("the input is a pipe");
-    let stdout = child.stdout.take().expect("the output is a pipe");
-    let stderr = child.stderr.take().expect("the error output is a pipe");
-    let mut output = Vec::new();
-    let mut errors = Vec::new();
-    // A program may leave its input unread.
-    let write = async move { drop(stdin.write_all(input.as_bytes()).await) };
-    let exchange =
-        async { tokio::join!(write, read_start(stdout, &mut output), read_start(stderr, &mut errors), child.wait()) };
-    let _ = tokio::time::timeout(TIMEOUT, exchange).await;
-    // A mail program may leave a child behind that keeps the pipes open. Its own exit status still counts.
-    let status = child.try_wait().map_err(|error| format!("cannot wait for {name}: {error}"))?;
-    let status = status.ok_or_else(|| format!("{name} timed out after {} s", TIMEOUT.as_secs()))?;
-    let [text, errors] = [output, errors].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Ok(Output { status, text, errors })
+async fn run(command: Command, name: &str, input: &str) -> Result<Output, String> {
+    program::run(command, input, Keep::First(MAX_OUTPUT_BYTES), TIMEOUT).await.map_err(|error| match error.kind() {
+        std::io::ErrorKind::TimedOut => format!("{name} timed out after {} s", TIMEOUT.as_secs()),
+        _ => format!("cannot start {name}: {error}"),
+    })
 }
 
 fn describe_exit(name: &str, status: ExitStatus, errors: &str) -> String {
@@ -239,13 +219,6 @@ fn describe_exit(name: &str, status: ExitStatus, errors: &str) -> String {
 
 fn with_detail(cause: String, detail: &str) -> String {
     if detail.is_empty() { cause } else { format!("{cause}: {detail}") }
-}
-
-/// Keeps the start of a stream, and discards the rest.
-async fn read_start(mut stream: impl AsyncRead + Unpin, start: &mut Vec<u8>) {
-    let mut limited = (&mut stream).take(MAX_OUTPUT_BYTES);
-    while limited.read_buf(start).await.is_ok_and(|length| length > 0) {}
-    let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
 }
 
 #[cfg(test)]

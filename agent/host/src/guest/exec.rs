@@ -2,15 +2,15 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use blixard_core::types::Hash;
 use blixard_core::unit::GuestAccess;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use blixard_sys::program::{self, Keep};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::process::Command;
 
 use super::agent_exec;
 use crate::hypervisor::guest_agent::GuestAgentError;
@@ -120,11 +120,10 @@ pub async fn run(
             connected.map_err(|error| ExecError::Unreachable(error.to_string()))?.1
         }
     };
-    let mut ssh = ssh(at, &access.login, socket.as_deref(), &with_timeout(command, timeout));
-    match tokio::time::timeout(limit, execute(&mut ssh, timeout)).await {
-        Ok(Err(ExecError::Login(_))) if key.is_none() => Err(ExecError::NoKey),
-        Ok(result) => result,
-        Err(_) => Err(ExecError::TimedOut(limit)),
+    let ssh = ssh(at, &access.login, socket.as_deref(), &with_timeout(command, timeout));
+    match execute(ssh, timeout, limit).await {
+        Err(ExecError::Login(_)) if key.is_none() => Err(ExecError::NoKey),
+        result => result,
     }
 }
 
@@ -160,12 +159,12 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
     Err(first_error.unwrap_or_else(|| io::Error::other(UNKNOWN)))
 }
 
-async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> {
-    let mut child = ssh.spawn().map_err(ExecError::NoSsh)?;
-    let stdout = child.stdout.take().expect("stdout is piped");
-    let stderr = child.stderr.take().expect("stderr is piped");
-    let (status, stdout, stderr) =
-        tokio::try_join!(child.wait(), tail(stdout), tail(stderr)).map_err(ExecError::NoSsh)?;
+/// Runs ssh for at most `limit`. `timeout` is the shorter one that the guest applies.
+async fn execute(ssh: Command, timeout: Duration, limit: Duration) -> Result<(), ExecError> {
+    let Output { status, stdout, stderr } = match program::run(ssh, "", Keep::Last(MAX_OUTPUT_BYTES), limit).await {
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(ExecError::TimedOut(limit)),
+        output => output.map_err(ExecError::NoSsh)?,
+    };
     let has_started = !stdout.is_empty();
     let line = last_line(&stderr);
     Err(match status.code() {
@@ -176,15 +175,6 @@ async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> 
         Some(TIMED_OUT) => ExecError::TimedOut(timeout),
         Some(status) => ExecError::Failed { status, line },
     })
-}
-
-/// Reads a stream to its end, and returns its last bytes.
-async fn tail(mut stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
-    let mut kept = Vec::with_capacity(2 * MAX_OUTPUT_BYTES);
-    while stream.read_buf(&mut kept).await? > 0 {
-        kept.drain(..kept.len().saturating_sub(MAX_OUTPUT_BYTES));
-    }
-    Ok(kept)
 }
 
 /// Returns the last non-empty line, without control characters because it is shown in tables.
@@ -218,7 +208,6 @@ fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Co
         ssh.args(["-o", "ControlMaster=auto", "-o", &format!("ControlPersist={}", IDLE_TIMEOUT.as_secs())]);
     }
     ssh.args(["--", &address, command]);
-    ssh.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     ssh
 }
 
@@ -235,8 +224,9 @@ mod tests {
     /// Returns the result of a shell script that stands in for ssh.
     async fn outcome(script: &str) -> String {
         let mut ssh = Command::new("sh");
-        ssh.args(["-c", script]).stdout(Stdio::piped()).stderr(Stdio::piped());
-        execute(&mut ssh, Duration::from_secs(9)).await.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
+        ssh.args(["-c", script]);
+        let result = execute(ssh, Duration::from_secs(9), Duration::MAX).await;
+        result.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
     }
 
     #[tokio::test]
@@ -281,7 +271,7 @@ mod tests {
     #[test]
     fn a_command_is_quoted_as_one_shell_word() {
         let command = with_timeout(r#"printf %s "it's $((6 * 7))""#, Duration::from_secs(9));
-        let printed = std::process::Command::new("sh").args(["-c", &command]).output();
+        let printed = Command::new("sh").args(["-c", &command]).output();
         assert_eq!(String::from_utf8_lossy(&printed.unwrap().stdout), "\nit's 42");
     }
 }

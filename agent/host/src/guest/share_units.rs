@@ -1,11 +1,12 @@
 //! Starts and stops the units that serve an instance's shares with commands from its runner.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{fs, io};
 
 use blixard_core::types::InstanceId;
+use blixard_sys::program::run_tool;
 
-use crate::command::{self, CommandError};
 use crate::run_dir::{self, FileError, RunDir};
 
 /// An error starting or stopping the units of a share.
@@ -16,7 +17,7 @@ pub enum ShareUnitsError {
     #[error(transparent)]
     Remove(#[from] FileError),
     #[error(transparent)]
-    Systemctl(#[from] CommandError),
+    Systemctl(io::Error),
 }
 
 /// The template units of one kind of share.
@@ -40,7 +41,7 @@ impl ShareUnits {
         // A store path has no characters that need quoting.
         let written = fs::write(&path, format!("{}={}\n", self.variable, value.display()));
         written.map_err(|source| ShareUnitsError::Write { path, source })?;
-        Ok(systemctl(&["start"], &units[..1])?)
+        systemctl(&["start"], &units[..1])
     }
 
     /// Stops the units, if the VM's last start has started them.
@@ -63,7 +64,6 @@ impl ShareUnits {
     }
 }
 
-fn systemctl(arguments: &[&str], units: &[String]) -> Result<(), CommandError> {
-    let all: Vec<_> = arguments.iter().copied().chain(units.iter().map(String::as_str)).collect();
-    command::run("systemctl", &all)
+fn systemctl(arguments: &[&str], units: &[String]) -> Result<(), ShareUnitsError> {
+    run_tool(Command::new("systemctl").args(arguments).args(units), "").map(drop).map_err(ShareUnitsError::Systemctl)
 }

@@ -4,13 +4,13 @@
 //! the VM's own. An interface with a cluster-assigned address may also send only from its own MAC address.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv6Addr};
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
+use std::{fs, io};
 
 use blixard_core::types::AddressRange;
 use blixard_core::unit::VmUnit;
+use blixard_sys::program::run_tool;
 
 use super::bridge;
 use crate::runner::Runner;
@@ -49,7 +49,7 @@ impl AntispoofRules {
         if wanted != self.policies {
             // After a failure, the next link event triggers a retry.
             self.policies.clear();
-            apply_rules(&rules(&wanted))?;
+            run_tool(Command::new("nft").args(["-f", "-"]), &rules(&wanted))?;
             *self = Self { listing: list(&TABLE)?, policies: wanted };
         }
         Ok(())
@@ -77,7 +77,7 @@ pub fn tap_names(unit: &VmUnit) -> Vec<String> {
 /// # Errors
 /// nftables is missing, or the object does not exist.
 pub fn list(object: &[&str]) -> io::Result<String> {
-    stdout(&Command::new("nft").args(["--terse", "list"]).args(object).output()?)
+    run_tool(Command::new("nft").args(["--terse", "list"]).args(object), "")
 }
 
 /// Returns a policy for each existing tap of a VM, or none if the cluster does not manage addresses.
@@ -90,20 +90,6 @@ fn tap_policies(unit: &VmUnit) -> Vec<TapPolicy> {
         Some(TapPolicy { tap, ifindex: number, mac, own: unit.ips(), ranges: addresses.guarded.clone() })
     };
     bridge::taps(unit).into_iter().filter_map(policy).collect()
-}
-
-fn apply_rules(rules: &str) -> io::Result<()> {
-    let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    nft.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(rules.as_bytes())?;
-    stdout(&nft.wait_with_output()?).map(drop)
-}
-
-fn stdout(output: &Output) -> io::Result<String> {
-    if output.status.success() {
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    } else {
-        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()))
-    }
 }
 
 fn rules(taps: &[TapPolicy]) -> String {

@@ -51,7 +51,7 @@ pub(super) fn serve(run_dir: &RunDir) -> io::Result<()> {
 
 fn respond(stream: &UnixStream) -> io::Result<()> {
     stream.set_write_timeout(Some(SOCKET_TIMEOUT))?;
-    let listing = antispoof::list(&["ruleset"]).map_err(|error| format!("nft failed: {error}"));
+    let listing = antispoof::list(&["ruleset"]).map_err(|error| error.to_string());
     io::Write::write_all(&mut &*stream, &serde_json::to_vec(&listing)?)
 }
 

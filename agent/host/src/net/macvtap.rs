@@ -7,10 +7,12 @@
 //! * A link that is not the VM's macvtap is never deleted.
 
 use std::path::Path;
+use std::process::Command;
 use std::{fs, io};
 
+use blixard_sys::program::run_tool;
+
 use crate::account::AccountIds;
-use crate::command::{self, CommandError};
 use crate::runner::{MACVTAPS, Runner, UnreadableFile};
 
 const SYS_CLASS_NET: &str = "/sys/class/net";
@@ -49,7 +51,7 @@ pub enum MacvtapError {
     #[error("cannot {action} macvtap {name}")]
     Configure { action: &'static str, name: String, source: io::Error },
     #[error(transparent)]
-    Ip(#[from] CommandError),
+    Ip(io::Error),
 }
 
 /// Returns the macvtaps that a runner declares.
@@ -128,13 +130,13 @@ impl Macvtap {
         let Self { name, mac, link, mode } = self;
         let failed = |action| move |source| MacvtapError::Configure { action, name: name.clone(), source };
         let add = ["link", "add", "link", link, "name", name, "address", mac, "type", "macvtap", "mode", mode];
-        command::run("ip", &add)?;
+        ip(&add)?;
         match fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1") {
             // The kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             written => written.map_err(failed("disable IPv6 on"))?,
         }
-        command::run("ip", &["link", "set", "dev", name, "allmulticast", "on", "up"])?;
+        ip(&["link", "set", "dev", name, "allmulticast", "on", "up"])?;
         let index = fs::read_to_string(format!("{SYS_CLASS_NET}/{name}/ifindex"));
         let given = index.and_then(|index| owner.chown(Path::new(&format!("/dev/tap{}", index.trim()))));
         given.map_err(failed("set the owner of the device of"))
@@ -142,10 +144,14 @@ impl Macvtap {
 
     fn delete(&self) -> Result<(), MacvtapError> {
         if self.exists(Path::new(SYS_CLASS_NET)) {
-            command::run("ip", &["link", "delete", "dev", &self.name])?;
+            ip(&["link", "delete", "dev", &self.name])?;
         }
         Ok(())
     }
+}
+
+fn ip(arguments: &[&str]) -> Result<(), MacvtapError> {
+    run_tool(Command::new("ip").args(arguments), "").map(drop).map_err(MacvtapError::Ip)
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! A wrapper for the `nix-store` commands that the agent uses.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::process::{Command, Output};
+use std::time::Duration;
 
-use tokio::process::Command;
+use blixard_sys::program::{self, Keep};
 
 use super::NixError;
 use super::contents::PathInfo;
@@ -20,13 +22,13 @@ pub type CommandResult = Result<String, String>;
 
 impl Program {
     /// # Errors
-    /// [`NixError::Start`].
-    pub async fn run(&self, arguments: &[&str]) -> Result<CommandResult, NixError> {
+    /// As [`program::run`].
+    pub async fn run(&self, arguments: &[&str], timeout: Duration) -> io::Result<CommandResult> {
         let mut command = Command::new(&self.0);
-        command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+        command.args(arguments);
         // Ignore root's own Nix configuration. Disable colour, because error messages end up in a status line.
         command.env("HOME", "/nonexistent").env("NO_COLOR", "1").env("TERM", "dumb");
-        let output = command.output().await.map_err(|source| NixError::Start { source })?;
+        let output = program::run(command, "", Keep::All, timeout).await?;
         let is_done = output.status.success();
         Ok(if is_done {
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -37,7 +39,9 @@ impl Program {
 
     /// Like [`Self::run`], but reports both kinds of failure as a message.
     async fn output(&self, arguments: &[&str]) -> CommandResult {
-        self.run(arguments).await.unwrap_or_else(|error| Err(blixard_sys::error_chain(&error)))
+        self.run(arguments, Duration::MAX)
+            .await
+            .map_err(|source| blixard_sys::error_chain(&NixError::Start { source }))?
     }
 
     /// Returns the closure of a path, one path per line.

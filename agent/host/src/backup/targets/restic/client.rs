@@ -9,6 +9,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use blixard_core::types::{ClusterId, NodeName};
+use blixard_sys::program::run_tool;
 use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
 
@@ -24,10 +25,8 @@ use crate::volumes::progress::Progress;
 pub(super) const NO_LOCK: &str = "--no-lock";
 
 /// The major and minor version of restic.
-static VERSION: LazyLock<Option<(u32, u32)>> = LazyLock::new(|| {
-    let output = Command::new("restic").arg("version").output().ok()?;
-    parse_version(&String::from_utf8_lossy(&output.stdout))
-});
+static VERSION: LazyLock<Option<(u32, u32)>> =
+    LazyLock::new(|| parse_version(&run_tool(Command::new("restic").arg("version"), "").ok()?));
 
 #[derive(Clone, Copy)]
 pub struct Client<'a> {
