@@ -16,6 +16,7 @@ use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::ignore_missing;
 use tokio::net::UnixListener;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_stream::wrappers::UnixListenerStream;
@@ -64,12 +65,7 @@ pub enum ApiError {
 /// Fails if the socket cannot be replaced, bound or given its permissions.
 pub fn listen(path: &Path) -> Result<UnixListener, ApiError> {
     let own = || path.to_owned();
-    match std::fs::remove_file(path) {
-        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-            return Err(ApiError::Remove { path: own(), source });
-        }
-        _ => {}
-    }
+    ignore_missing(std::fs::remove_file(path)).map_err(|source| ApiError::Remove { path: own(), source })?;
     let listener = UnixListener::bind(path).map_err(|source| ApiError::Listen { path: own(), source })?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
         .map_err(|source| ApiError::Permit { path: own(), source })?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::types::StorePath;
+use blixard_sys::ignore_missing;
 
 mod archives;
 mod cache;
@@ -176,10 +177,7 @@ impl NixStore for NixCommand {
     async fn remove_root(&self, root: &str) -> Result<(), NixError> {
         let path = self.roots.join(root);
         roots::retain_as_earlier(&path);
-        match fs::remove_file(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(NixError::RemoveRoot { path, source }),
-            _ => Ok(()),
-        }
+        ignore_missing(fs::remove_file(&path)).map_err(|source| NixError::RemoveRoot { path, source })
     }
 
     fn is_collecting(&self) -> bool {

@@ -9,7 +9,9 @@ pub mod duration;
 mod error_text;
 pub mod input;
 pub mod memory;
+mod missing;
 pub mod program;
 pub mod wall_clock;
 
 pub use error_text::{ErrorText, error_chain};
+pub use missing::{if_exists, ignore_missing};

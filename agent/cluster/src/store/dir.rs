@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_sys::durable;
+use blixard_sys::{durable, if_exists, ignore_missing};
 use redb::StorageBackend;
 use redb::backends::FileBackend;
 use rustix::fs::Advice;
@@ -68,9 +68,8 @@ impl StoreDir for FsStoreDir {
     type File = FileBackend;
 
     fn open(&self, name: StoreFile) -> io::Result<Option<FileBackend>> {
-        let file = match OpenOptions::new().read(true).write(true).open(self.path(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
+        let Some(file) = if_exists(OpenOptions::new().read(true).write(true).open(self.path(name)))? else {
+            return Ok(None);
         };
         // After a failed sync, the page cache may contain data that is not on disk.
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
@@ -89,10 +88,7 @@ impl StoreDir for FsStoreDir {
     }
 
     fn remove(&self, name: StoreFile) -> io::Result<()> {
-        match fs::remove_file(self.path(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        ignore_missing(fs::remove_file(self.path(name)))
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -22,7 +22,7 @@ use blixard_core::format::Unreadable;
 use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader};
 use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, NodeRole, RaftId, Term};
 use blixard_host::volumes::{VolumeDir, VolumesError};
-use blixard_sys::durable;
+use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{CWD, RenameFlags};
 
 use super::data::{self, Data, Replica};
@@ -377,10 +377,7 @@ fn replace_data(
     }
     let unfinished = dir.with_extension("unfinished");
     let failed = |source| RecoveryError::Write { path: unfinished.clone(), source };
-    match fs::remove_dir_all(&unfinished) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-        _ => {}
-    }
+    ignore_missing(fs::remove_dir_all(&unfinished)).map_err(failed)?;
     make_dir(&unfinished, 0o700).map_err(RecoveryError::Open)?;
     // Both stay locked until the swap is complete, so that no agent opens the data meanwhile.
     let (mut log, _) = Wal::open(&unfinished.join(data::WAL)).map_err(RecoveryError::WriteWal)?;

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use blixard_core::fence::{FenceReply, FenceRequest};
 use blixard_core::types::BootTime;
+use blixard_sys::ignore_missing;
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
@@ -80,10 +81,7 @@ impl Listener {
     /// Binds the socket, replacing one left by a previous fence.
     pub fn bind(path: &Path) -> io::Result<Self> {
         let socket = socket(SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        ignore_missing(fs::remove_file(path))?;
         bind(&socket, &SocketAddrUnix::new(path)?)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         listen(&socket, BACKLOG)?;

@@ -7,6 +7,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use blixard_sys::ignore_missing;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 
@@ -39,10 +40,8 @@ pub fn create(link: &Path, file: impl AsFd) -> io::Result<()> {
 pub fn create_in_memory(link: &Path, contents: &[u8]) -> io::Result<()> {
     let mut file = fs::File::from(memfd_create(link.file_name().unwrap_or_default(), MemfdFlags::CLOEXEC)?);
     file.write_all(contents)?;
-    match fs::remove_file(link) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => create(link, file),
-    }
+    ignore_missing(fs::remove_file(link))?;
+    create(link, file)
 }
 
 pub fn is_link(path: &Path) -> bool {

@@ -1,13 +1,14 @@
 //! Starts a task, and cleans up after it.
 
 use std::fs;
-use std::io::{self, Read as _};
+use std::io::Read as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use blixard_core::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
+use blixard_sys::ignore_missing;
 use rustix::fs::{Mode, OFlags, Uid};
 
 use super::error::{LauncherError, RefusedStart};
@@ -98,12 +99,8 @@ pub fn clean(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
     record_exit(&run_dir.task_exit(id), Generation(0), RestartPolicy::Never, result(exit, job))
         .and(run_dir.task_run(id).remove())
         .map_err(file_error(&id))?;
-    match fs::remove_dir_all(&installed.work_dir) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(LauncherError::WorkDir { path: installed.work_dir, source })
-        }
-        _ => Ok(()),
-    }
+    ignore_missing(fs::remove_dir_all(&installed.work_dir))
+        .map_err(|source| LauncherError::WorkDir { path: installed.work_dir, source })
 }
 
 /// Returns a task's result, given its process's `exit` and the `job` result that its guest recorded.

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use blixard_core::types::InstanceId;
+use blixard_sys::if_exists;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Gid, Mode, OFlags, Uid};
 
 use super::error::{LauncherError, RefusedStart};
@@ -41,10 +42,7 @@ pub fn repair_ownership(work_dir: &Path, ids: &AccountIds) -> io::Result<()> {
     if let Some(data_dir) = work_dir.ancestors().nth(2) {
         VolumeDir::new(data_dir).lock(FlockOperation::LockShared)?;
     }
-    let before = match fs::metadata(work_dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        found => found?,
-    };
+    let Some(before) = if_exists(fs::metadata(work_dir))? else { return Ok(()) };
     let is_outdated = before.uid() != 0 && (before.uid(), before.gid()) != (ids.uid, ids.gid);
     if is_outdated {
         // Without CAP_DAC_OVERRIDE, root must own the directory to enter it.

@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use blixard_core::types::InstanceId;
 use blixard_core::unit::VmUnit;
+use blixard_sys::if_exists;
 use sd_notify::NotifyState;
 
 use super::antispoof::AntispoofRules;
@@ -121,10 +122,7 @@ pub fn taps(unit: &VmUnit) -> Vec<String> {
 pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<InstalledVm>, TapServiceError> {
     let path = run_dir.vms();
     let failed = |source| TapServiceError::List { path: path.display().to_string(), source };
-    let entries = match fs::read_dir(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(failed)?,
-    };
+    let Some(entries) = if_exists(fs::read_dir(&path)).map_err(failed)? else { return Ok(Vec::new()) };
     let mut ids = BTreeSet::new();
     for entry in entries {
         ids.extend(entry.map_err(failed)?.file_name().to_str().and_then(run_dir::owner::<InstanceId>));

@@ -10,6 +10,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blixard_sys::ignore_missing;
+
 use super::antispoof;
 use super::bridge::installed;
 use crate::run_dir::RunDir;
@@ -35,8 +37,7 @@ pub fn antispoof_taps(run_dir: &RunDir) -> Vec<String> {
 /// Serves the ruleset from a separate thread, so that a large listing does not delay tap reconciliation.
 pub(super) fn serve(run_dir: &RunDir) -> io::Result<()> {
     let path = socket(run_dir);
-    fs::remove_file(&path)
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+    ignore_missing(fs::remove_file(&path))?;
     let listener = UnixListener::bind(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     let accept = move || {

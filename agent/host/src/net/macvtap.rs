@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
+use blixard_sys::ignore_missing;
 use blixard_sys::program::run_tool;
 
 use crate::account::AccountIds;
@@ -131,11 +132,9 @@ impl Macvtap {
         let failed = |action| move |source| MacvtapError::Configure { action, name: name.clone(), source };
         let add = ["link", "add", "link", link, "name", name, "address", mac, "type", "macvtap", "mode", mode];
         ip(&add)?;
-        match fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1") {
-            // The kernel has no IPv6.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            written => written.map_err(failed("disable IPv6 on"))?,
-        }
+        // The file is missing if the kernel has no IPv6.
+        ignore_missing(fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1"))
+            .map_err(failed("disable IPv6 on"))?;
         ip(&["link", "set", "dev", name, "allmulticast", "on", "up"])?;
         let index = fs::read_to_string(format!("{SYS_CLASS_NET}/{name}/ifindex"));
         let given = index.and_then(|index| owner.chown(Path::new(&format!("/dev/tap{}", index.trim()))));

@@ -14,7 +14,7 @@ use std::{fmt, io};
 
 use blixard_core::limits;
 use blixard_core::types::StorePath;
-use blixard_sys::input;
+use blixard_sys::{ignore_missing, input};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::archives::{Archives, PeerFuture};
@@ -219,8 +219,5 @@ fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), FetchError> {
 /// # Errors
 /// Fails if the directory cannot be removed.
 pub fn remove(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_missing(std::fs::remove_dir_all(dir))
 }

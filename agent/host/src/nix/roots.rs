@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
+use blixard_sys::ignore_missing;
+
 use super::copies::remove;
 
 /// The subdirectory with the previous targets of roots.
@@ -51,10 +53,8 @@ pub fn link(path: &Path, root: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::create_dir_all(root.parent().unwrap_or(Path::new("/")))?;
-    match fs::remove_file(root) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => symlink(path, root),
-    }
+    ignore_missing(fs::remove_file(root))?;
+    symlink(path, root)
 }
 
 /// Retains the current target of `root` for `EARLIER_RETENTION`. If this fails, for example on a full disk, the path is

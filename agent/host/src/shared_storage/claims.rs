@@ -15,7 +15,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::Hash;
-use blixard_sys::durable;
+use blixard_sys::{durable, ignore_missing};
 
 use super::{ROOT, SharedStorage, StorageError};
 use crate::fence::unsynced::Record;
@@ -88,12 +88,8 @@ impl Claim {
     }
 
     fn remove(&self) -> Result<(), StorageError> {
-        match fs::remove_file(&self.path) {
-            Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-                Err(StorageError::Access { path: self.path.clone(), cause })
-            }
-            _ => Ok(()),
-        }
+        ignore_missing(fs::remove_file(&self.path))
+            .map_err(|cause| StorageError::Access { path: self.path.clone(), cause })
     }
 }
 

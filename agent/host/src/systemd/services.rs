@@ -1,12 +1,13 @@
 //! Operations on a single systemd unit: limits, start, stop and state.
 
+use std::fs;
 use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{fs, io};
 
 use blixard_core::types::InstanceId;
 use blixard_core::unit::UnitPhase;
+use blixard_sys::ignore_missing;
 use zbus::{OwnedObjectPath, Variant};
 
 use super::bus::{Bus, BusError, Job};
@@ -66,12 +67,11 @@ impl Services {
 
     fn remove_limits(&self, unit: &str) -> Result<(), UnitsError> {
         let path = self.control_dir.join(format!("{unit}.d"));
-        match fs::remove_dir_all(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(UnitsError::RemoveLimits { unit: unit.to_owned(), path, source })
-            }
-            _ => Ok(()),
-        }
+        ignore_missing(fs::remove_dir_all(&path)).map_err(|source| UnitsError::RemoveLimits {
+            unit: unit.to_owned(),
+            path,
+            source,
+        })
     }
 
     /// Requests a guest's shutdown and waits for it, if `should_request` accepts the unit's phase. The subsequent stop

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use blixard_core::types::InstanceId;
+use blixard_sys::if_exists;
 use rustix::fs::{FlockOperation, flock};
 
 use super::note::Note;
@@ -78,10 +79,7 @@ impl VolumeDir {
     /// # Errors
     /// Returns any file system error. A missing directory is not an error, and yields `None`.
     pub fn lock(&self, operation: FlockOperation) -> io::Result<Option<fs::File>> {
-        let directory = match fs::File::open(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
-        };
+        let Some(directory) = if_exists(fs::File::open(&self.0))? else { return Ok(None) };
         flock(&directory, operation)?;
         Ok(Some(directory))
     }

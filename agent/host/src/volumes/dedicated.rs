@@ -23,14 +23,14 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
-use blixard_sys::durable;
+use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::process::geteuid;
 
 use super::copy::{FileDisk, copy, disable_copy_on_write, reflink, verify_copy};
 use super::note::Notes;
 use super::progress::Progress;
-use super::staging::{STAGED_PREFIX, ignore_missing};
+use super::staging::STAGED_PREFIX;
 use super::{VolumeDir, VolumesError};
 use crate::account::AccountIds;
 use crate::files::pinned::Pinned;

@@ -9,12 +9,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId, Timestamp};
-use blixard_sys::{durable, wall_clock};
+use blixard_sys::{durable, ignore_missing, wall_clock};
 use serde::{Deserialize, Serialize};
 
 use super::claim::Claim;
 use super::note::{Note, Notes};
-use super::staging::ignore_missing;
 use super::watch::Watch;
 use super::{GIVEN_UP, VolumeDir, VolumesError};
 use crate::files::FileIdentity;

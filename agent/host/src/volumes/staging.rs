@@ -12,7 +12,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
-use blixard_sys::durable;
+use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::dedicated::link_or_copy;
@@ -242,10 +242,6 @@ impl VolumeDir {
 
 fn staged_name(instance: &InstanceId) -> String {
     format!("{STAGED_PREFIX}{instance}")
-}
-
-pub(crate) fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Hard-links the files and symlinks of `from` that `to` lacks, and those in subdirectories down to `depth`, if there is

@@ -7,11 +7,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId};
-use blixard_sys::durable;
+use blixard_sys::{durable, ignore_missing};
 
 use super::note::Note;
 use super::set_aside::Reason;
-use super::staging::{Staged, ignore_missing};
+use super::staging::Staged;
 use super::watch::Watch;
 use super::{VolumeDir, VolumesError};
 use crate::account::AccountIds;

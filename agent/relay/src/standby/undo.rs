@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use blixard_sys::durable;
+use blixard_sys::{durable, if_exists};
 use rustix::fs::OFlags;
 
 use crate::chunks::CHUNK_BYTES;
@@ -62,10 +62,7 @@ impl Undo {
 
     /// Marks the blocks of the chunks that release 0.1.0 has saved, according to the map at `path`.
     fn adopt_chunks(&mut self, path: &Path) -> io::Result<()> {
-        let chunks = match open_file(path, OFlags::RDONLY) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            opened => opened?,
-        };
+        let Some(chunks) = if_exists(open_file(path, OFlags::RDONLY))? else { return Ok(()) };
         for chunk in marked(&chunks) {
             let start = chunk? * BLOCKS_PER_CHUNK;
             for block in start..(start + BLOCKS_PER_CHUNK).min(self.blocks()) {

@@ -16,7 +16,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
-use blixard_sys::durable;
+use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{SeekFrom, seek};
 
 use super::Store;
@@ -31,7 +31,6 @@ use crate::volumes::copy::{
     CopyError, Disk as _, FileDisk, copy, reflink, stored_checksum, supports_reflinks, verify_copy,
 };
 use crate::volumes::progress::{Progress, Step};
-use crate::volumes::staging::ignore_missing;
 
 const METADATA_FILE: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
