@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_proto::api as proto;
 use blixard_proto::state::{InstanceState, MigrationPhase, StandbyPurpose};
+use blixard_sys::ErrorText;
 
 use super::connect;
 use super::wait::{WaitState, watch_with_meter};
@@ -126,12 +127,10 @@ impl Handover<'_> {
         let Self { name, to, .. } = self;
         match &shown.last_migration {
             Some(last) if last.error.is_empty() && shown.node == *to => WaitState::Done,
-            Some(last) if !last.error.is_empty() => WaitState::Failed(format!(
-                "cannot migrate {name} to {to}, so it stays on {}: {}{}pass --no-live to restart it on {to}",
-                shown.node,
-                last.error,
-                if last.error.contains("\nhint: ") { ", or " } else { "\nhint: " }
-            )),
+            Some(last) if !last.error.is_empty() => {
+                let why = ErrorText::parse(&last.error).or_hint(&format!("pass --no-live to restart it on {to}"));
+                WaitState::Failed(format!("cannot migrate {name} to {to}, so it stays on {}: {why}", shown.node))
+            }
             _ => WaitState::Failed(format!(
                 "cannot migrate {name} to {to}: {text}\nhint: see `blixard events --vm {name}`"
             )),

@@ -44,6 +44,13 @@ impl ErrorText {
         }
         Self { message, hint }
     }
+
+    /// Adds another way out, after any hint that the text has.
+    #[must_use]
+    pub fn or_hint(self, other: &str) -> Self {
+        let hint = self.hint.map_or_else(|| other.to_owned(), |hint| format!("{hint}, or {other}"));
+        Self { message: self.message, hint: Some(hint) }
+    }
 }
 
 impl fmt::Display for ErrorText {
@@ -75,6 +82,14 @@ mod tests {
     impl Error for Failure {
         fn source(&self) -> Option<&(dyn Error + 'static)> {
             self.1.as_deref().map(|cause| cause as _)
+        }
+    }
+
+    #[test]
+    fn another_hint_follows_one_in_either_form() {
+        assert_eq!(ErrorText::parse("busy").or_hint("stop").to_string(), "busy; hint: stop");
+        for text in ["busy\nhint: wait", "busy; hint: wait"] {
+            assert_eq!(ErrorText::parse(text).or_hint("stop").to_string(), "busy; hint: wait, or stop");
         }
     }
 

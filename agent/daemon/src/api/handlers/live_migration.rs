@@ -8,6 +8,7 @@ use blixard_core::schedule::maintenance::migrations::{blocked_reason, live_mode}
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
+use blixard_sys::ErrorText;
 use tonic::Status;
 
 use crate::api::Api;
@@ -22,12 +23,7 @@ pub(crate) const fn mode(live: proto::Live) -> LiveMode {
 }
 
 fn refuse(id: &InstanceId, reason: &BlockedReason) -> Status {
-    let text = reason.to_string();
-    let restart = "pass --no-live to restart it";
-    let why = match text.split_once("\nhint: ") {
-        Some((cause, hint)) => format!("{cause}; hint: {hint}, or {restart}"),
-        None => format!("{text}; hint: {restart}"),
-    };
+    let why = ErrorText::parse(&reason.to_string()).or_hint("pass --no-live to restart it");
     Status::failed_precondition(format!("cannot migrate {id} live: {why}"))
 }
 
