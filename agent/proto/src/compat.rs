@@ -1,12 +1,13 @@
-//! Facts that agents of feature level 6 and below convey only by the wording of a message.
+//! Facts that released agents convey only by the wording of a message.
 //!
-//! Current agents send a typed value, and the functions here fall back to the wording if the value is missing. Released
-//! CLIs compare the wording, so agents must keep sending it unchanged. No other code may branch on a message's text.
+//! Where current agents send a typed value, the functions here fall back to the wording if it is missing. Released
+//! CLIs and agents compare the wording, so it must not change. No other code may branch on a message's text.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use crate::api::{Instance, Task};
+use crate::api::{Instance, Problem, Task};
+use crate::problem::{ProblemCode, Subject};
 
 /// The reason shown for an instance or task that only waits for the leader's next scheduling decision.
 pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
@@ -33,6 +34,19 @@ impl Task {
     /// Returns whether the task only waits for the leader's next scheduling decision.
     pub fn is_about_to_be_placed(&self) -> bool {
         is_about_to_be_placed(self.about_to_be_placed, &self.reason)
+    }
+}
+
+impl Problem {
+    /// Returns the problem of an instance whose backups with these `names` are damaged.
+    pub fn damaged_backups(instance: &str, location: &str, names: &str, hint: String) -> Self {
+        let message = format!("{instance} has damaged backups in {location}: {names}");
+        Self::new(ProblemCode::BackupDamaged, Subject::Instance(instance), message, hint)
+    }
+
+    /// Returns whether this is one of [`Self::damaged_backups`] at `location`.
+    pub fn is_damage_in(&self, location: &str) -> bool {
+        self.code == ProblemCode::BackupDamaged.as_str() && self.message.contains(&format!(" in {location}: "))
     }
 }
 

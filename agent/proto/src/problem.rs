@@ -190,17 +190,6 @@ impl Problem {
             && self.subject.as_ref().is_some_and(|about| about.name == instance)
     }
 
-    /// Returns the problem of an instance whose backups with these `names` are damaged.
-    pub fn damaged_backups(instance: &str, location: &str, names: &str, hint: String) -> Self {
-        let message = format!("{instance} has damaged backups in {location}: {names}");
-        Self::new(ProblemCode::BackupDamaged, Subject::Instance(instance), message, hint)
-    }
-
-    /// Returns whether this is one of [`Self::damaged_backups`] at `location`.
-    pub fn is_damage_in(&self, location: &str) -> bool {
-        self.code == ProblemCode::BackupDamaged.as_str() && self.message.contains(&format!(" in {location}: "))
-    }
-
     /// Returns the message and the hint on one line.
     #[must_use]
     pub fn line(&self) -> String {

@@ -16,6 +16,8 @@ use crate::volumes::mounts::MountError;
 use crate::volumes::progress::Cancelled;
 
 /// The way to a restic repository that works again.
+///
+/// The wording is a stored format: nothing else in the record of a failed prune shows that it has found damage.
 pub const REPAIR_HINT: &str = "run `restic-blixard check --read-data`, any `restic-blixard repair` commands that it names, \
                                and `restic-blixard repair index`; then run `blixard volume backup --target restic` and \
                                `blixard volume verify --target restic`";
