@@ -34,7 +34,7 @@ mod disk;
 mod feature_level;
 mod followers;
 mod handle;
-mod heartbeat_relay;
+mod heartbeat_forwarding;
 pub(crate) mod input;
 mod leader;
 mod leaderless;
@@ -50,7 +50,7 @@ mod ticker;
 pub use apply::NodeError;
 use assignments::AssignmentWatchers;
 pub use handle::Handle;
-use heartbeat_relay::WorkerService;
+use heartbeat_forwarding::WorkerService;
 pub(crate) use input::{AttemptError, Input, Waiter};
 use input::{Introduced, Proposal};
 pub use leader::ticks_of;
@@ -138,7 +138,7 @@ pub fn start(mut parts: ServerParts) -> (Handle, LoopExitReceiver) {
     let mut tasks = JoinSet::new();
     let demotion_watcher = handle.clone();
     tasks.spawn(async move { demotion_watcher.watch_for_demotion(raft).await });
-    tasks.spawn(heartbeat_relay::run(handle.clone(), waiting));
+    tasks.spawn(heartbeat_forwarding::run(handle.clone(), waiting));
     let node = Server::new(parts, inbox, handle.clone(), view.clone(), notifications, workers);
     let (end, ended) = oneshot::channel();
     tokio::spawn(async move {

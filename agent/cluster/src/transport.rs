@@ -6,7 +6,7 @@
 //!  api        ── forward ──────────────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::forward
 //!  worker     ── follow ───────────────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::follow
 //!             ── beat, renew_lease ────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::heartbeat
-//!  server     ── relay_heartbeats ─────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::heartbeats
+//!  server     ── forward_heartbeats ───────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::heartbeats
 //!  new host   ── probe_servers, join ── TLS + proofs of the secret ──▶ listener ──▶ admission ──▶ Inbound::admit
 //!             ── redeem ────────── TLS, CA pinned by the token ──────▶ listener ──▶ admission ──▶ Inbound::admit
 //!             ── join_declared ─── TLS, configured CA + signature ───▶ listener ──▶ admission ──▶ Inbound::admit
@@ -53,7 +53,7 @@ pub use connect::ConnectError;
 pub use directory::{Directory, Member};
 pub use follow::{AssignmentStream, Assignments, Beat, FollowError};
 pub use frame::Refused;
-pub use heartbeat::{Denials, Heartbeat, LeaseError, RelayResponse};
+pub use heartbeat::{BatchResponse, Denials, Heartbeat, LeaseError};
 pub use join::{HelloError, JoinError, JoinParams, Joined, ProbeResult, join, join_declared, probe_servers};
 pub use listener::bind;
 pub use proxy::{API, ApiRequest, ApiResponse, NOT_HERE, ProxyError, ReplayRequest, mark_for_host, unmark_for_host};
@@ -111,11 +111,11 @@ pub trait Inbound: Send + Sync + 'static {
     ///
     /// The text of a refusal goes to the journal of `from`.
     async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal>;
-    /// Records a beat from a worker, to be relayed to the leader.
+    /// Records a beat from a worker, to be forwarded to the leader.
     fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat;
     /// Handles a member's heartbeat and renews its lease. Returns the leader. Only servers respond.
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError>;
-    /// Handles heartbeats relayed by another server, if this node is the leader.
+    /// Handles heartbeats forwarded by another server, if this node is the leader.
     async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError>;
     /// Returns the pending feature level upgrade, as far as this node knows.
     fn pending_upgrade(&self) -> Option<PendingUpgrade>;

@@ -167,14 +167,14 @@ impl Worker {
         servers.get(at.checked_rem(servers.len())?).copied()
     }
 
-    /// Sends heartbeats and learns the leader from the responses. Prefers the server that relays lease renewals, then
+    /// Sends heartbeats and learns the leader from the responses. Prefers the server that forwards lease renewals, then
     /// the followed server. If that server knows no leader, tries the others in turn.
     async fn send_heartbeats(&self) {
         let mut attempt = 0;
         let mut unanswered = 0;
         let mut has_leader = true;
         loop {
-            let RenewalHistory { leader, last_relay: helped, .. } = *self.notifications.renewals.borrow();
+            let RenewalHistory { leader, last_server: helped, .. } = *self.notifications.renewals.borrow();
             let near = leader.and(helped).or(*self.notifications.followed.borrow());
             let to = near.filter(|_| has_leader).or_else(|| self.server(attempt));
             let agent = *self.notifications.agent.borrow();
@@ -190,7 +190,7 @@ impl Worker {
             }
             self.on_heartbeat_response(answer);
             if !has_leader {
-                // Otherwise, once renewals stop succeeding, the last successful relay would be used forever.
+                // Otherwise, once renewals stop succeeding, the last successful server would be used forever.
                 self.notifications.renewals.send_if_modified(|renewed| renewed.leader.take().is_some());
                 attempt = attempt.wrapping_add(1);
                 attempt = attempt.wrapping_add(usize::from(self.server(attempt) == to));
@@ -371,7 +371,7 @@ mod tests {
         wait_for("the list", || (), || directories.borrow().get(node(8)).is_some()).await;
         handle.renewals.send_replace(RenewalHistory {
             leader: Some(node(0)),
-            last_relay: Some(node(8)),
+            last_server: Some(node(8)),
             ..RenewalHistory::default()
         });
         wait_for(

@@ -93,7 +93,8 @@ pub enum LauncherCommand {
     /// Remove the taps and shares of a stopped VM whose cleanup has not completed
     RemoveDevices { name: String },
     /// Forward the runner's boot notification to systemd (runs in the VM's unit)
-    Relay {
+    #[command(name = "relay")]
+    ForwardReady {
         /// Report the VM as started after at most this many seconds
         #[arg(long, value_name = "N")]
         wait_seconds: Option<u64>,
@@ -179,8 +180,8 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
             let installed = run_dir::read::<InstalledVm>(&run_dir.vm(&id)).map_err(file_error(&id))?;
             installed.map_or(Ok(()), |installed| remove_devices(&run_dir, &installed))
         }),
-        LauncherCommand::Relay { wait_seconds } => {
-            ready::relay(wait_seconds.map(Duration::from_secs)).map_err(LauncherError::Relay)
+        LauncherCommand::ForwardReady { wait_seconds } => {
+            ready::forward(wait_seconds.map(Duration::from_secs)).map_err(LauncherError::ForwardReady)
         }
         LauncherCommand::Vsock { work_dir } => socket_access::maintain_acl(work_dir).map_err(LauncherError::Vsock),
         LauncherCommand::Seed { source } => return seed::serve(source),
@@ -445,7 +446,7 @@ fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start) -> Laun
     command.current_dir(&installed.work_dir);
     terminal.attach(&mut command, &installed.unit.instance);
     let notified = if awaits_boot {
-        ready::spawn_relay(&mut command, &installed.unit)
+        ready::spawn_forwarder(&mut command, &installed.unit)
     } else {
         command.env_remove("NOTIFY_SOCKET");
         sd_notify::notify(&[sd_notify::NotifyState::Ready])

@@ -640,7 +640,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("blixard.peer.v1.Peer", "Lease"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Relays the Beat and Lease requests that a server has received to the leader. They are not relayed further.
+        /// Forwards the Beat and Lease requests that a server has received to the leader. They are not forwarded again.
         pub async fn heartbeats(
             &mut self,
             request: impl tonic::IntoRequest<super::HeartbeatsRequest>,
@@ -729,7 +729,7 @@ pub mod peer_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::LeaseRequest>>,
         ) -> std::result::Result<tonic::Response<Self::LeaseStream>, tonic::Status>;
-        /// Relays the Beat and Lease requests that a server has received to the leader. They are not relayed further.
+        /// Forwards the Beat and Lease requests that a server has received to the leader. They are not forwarded again.
         async fn heartbeats(
             &self,
             request: tonic::Request<super::HeartbeatsRequest>,

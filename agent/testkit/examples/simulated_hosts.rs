@@ -1,7 +1,7 @@
 //! Adds hundreds of simulated hosts to a real cluster, at almost no cost in CPU time.
 //!
 //! Each host joins with its own certificate and reports its instances as running or stopped. It has no agent and no
-//! persistent connection: the heartbeats of all hosts are sent in one request, as a server relays them. Commands are
+//! persistent connection: the heartbeats of all hosts are sent in one request, as a server forwards them. Commands are
 //! sent one at a time, so a slow machine takes longer but is never overloaded.
 //!
 //! Standard input has a [`Setup`] in JSON. The program runs until it is killed.

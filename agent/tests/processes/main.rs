@@ -1,11 +1,11 @@
 //! Tests that run agents as separate processes, because signals and file size limits cannot be applied to the test's
 //! own process.
 
+mod boot_notification;
 mod convergence;
 mod disk_errors;
 mod kills;
 mod limits;
-mod relay;
 mod stalls;
 mod writer;
 

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::heartbeat_relay::WorkerService;
+use super::heartbeat_forwarding::WorkerService;
 use super::leases::RenewalHistory;
 use super::local_view::{RaftStatus, SharedView};
 use super::proposals::{Client, PROPOSAL_TIMEOUT, ProposeError};

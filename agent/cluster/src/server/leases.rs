@@ -24,8 +24,8 @@ const OFFLOAD_AFTER_RENEWALS: usize = 120;
 pub(crate) struct RenewalHistory {
     /// The leader, if the last renewal succeeded.
     pub leader: Option<NodeId>,
-    /// Server that relayed the last successful renewal.
-    pub last_relay: Option<NodeId>,
+    /// Server that forwarded the last successful renewal.
+    pub last_server: Option<NodeId>,
     /// Weighted failures since the last renewal. Every [`MAX_MISSES`] of them select the next server.
     pub misses: usize,
     /// Leader of the last renewals, and the number of consecutive renewals by it.
@@ -36,15 +36,15 @@ pub(crate) struct RenewalHistory {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ServerChoice {
     server: NodeId,
-    /// Whether the server was chosen to offload the leader, which also handles the renewals relayed by other servers.
+    /// Whether the server was chosen to offload the leader, which also handles the renewals forwarded by other servers.
     offloads_leader: bool,
 }
 
 impl RenewalHistory {
-    /// Chooses the server for the next renewal of `own`: first the followed server, then the last successful relay,
+    /// Chooses the server for the next renewal of `own`: first the followed server, then the last successful one,
     /// then the others. The followed server may be partitioned from the leader or from this node.
     fn choose_server(self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<ServerChoice> {
-        let preferred = [followed, self.last_relay].into_iter().flatten().filter(|server| servers.contains(server));
+        let preferred = [followed, self.last_server].into_iter().flatten().filter(|server| servers.contains(server));
         let mut order: Vec<NodeId> = Vec::new();
         for server in preferred.chain(servers.iter().copied()) {
             if !order.contains(&server) {
@@ -72,7 +72,7 @@ impl RenewalHistory {
             Ok(leader) => {
                 let times = self.leader_streak.filter(|(led, _)| led == leader).map_or(0, |(_, times)| times);
                 let led = Some((*leader, times.saturating_add(1)));
-                return Self { leader: Some(*leader), last_relay: Some(server), misses: 0, leader_streak: led };
+                return Self { leader: Some(*leader), last_server: Some(server), misses: 0, leader_streak: led };
             }
             // After a failed attempt to offload the leader, go straight back to the leader.
             Err(_) if relieves => 0,
@@ -92,7 +92,7 @@ impl Handle {
     pub async fn renew_lease(&self, epoch: NodeEpoch) -> Result<(), LeaseError> {
         if self.serving.is_some() {
             return self
-                .relay(Heartbeat { node: self.node(), epoch: Some(epoch), agent: self.agent() })
+                .forward_heartbeat(Heartbeat { node: self.node(), epoch: Some(epoch), agent: self.agent() })
                 .await
                 .map(drop);
         }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn renewals_move_off_a_stable_leader_while_other_servers_can_relay_them() {
+    fn renewals_move_off_a_stable_leader_while_other_servers_can_forward_them() {
         let leads = NodeId(1);
         let servers = [1, 2, 3].map(NodeId);
         for (own, turns_at, to) in [(240, 120, 2), (241, 121, 2), (359, 239, 3)] {

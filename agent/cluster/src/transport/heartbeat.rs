@@ -1,4 +1,4 @@
-//! Heartbeats, by which a node shows that it is alive and renews its lease. A server relays the heartbeats of many
+//! Heartbeats, by which a node shows that it is alive and renews its lease. A server forwards the heartbeats of many
 //! nodes to the leader in batches.
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,7 +24,7 @@ use super::{Refused, Shared, Transport, agent_info};
 /// Timeout for one lease renewal. After four servers time out, a fifth can still be tried within the shortest lease.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the leader's response to a batch of heartbeats, as long as no other leader is known.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,9 +46,9 @@ pub enum LeaseError {
     Denied(String),
 }
 
-/// The leader's response to relayed heartbeats.
+/// The leader's response to forwarded heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RelayResponse {
+pub struct BatchResponse {
     pub denials: Denials,
     pub pending_upgrade: Option<PendingUpgrade>,
     /// The lagging servers: those that the leader has not heard from recently.
@@ -118,11 +118,11 @@ impl Transport {
         }
     }
 
-    /// Relays the heartbeats of other nodes to server `to`.
+    /// Forwards the heartbeats of other nodes to server `to`.
     ///
     /// # Errors
     /// `NoLeader` if `to` is not the leader. Any error is returned within a second.
-    pub async fn relay_heartbeats(&self, to: NodeId, heartbeats: &[Heartbeat]) -> Result<RelayResponse, LeaseError> {
+    pub async fn forward_heartbeats(&self, to: NodeId, heartbeats: &[Heartbeat]) -> Result<BatchResponse, LeaseError> {
         let encode = |beat: &Heartbeat| proto::Heartbeat {
             node: beat.node.0,
             epoch: beat.epoch.map(|epoch| epoch.0),
@@ -130,7 +130,7 @@ impl Transport {
         };
         let request = HeartbeatsRequest { heartbeats: heartbeats.iter().map(encode).collect() };
         let reply = self
-            .call_with_timeout(to, RELAY_TIMEOUT, async |mut client| client.heartbeats(request).await)
+            .call_with_timeout(to, FORWARD_TIMEOUT, async |mut client| client.heartbeats(request).await)
             .await?
             .into_inner();
         if reply.not_leader.is_some() || reply.denials.len() != heartbeats.len() {
@@ -138,7 +138,7 @@ impl Transport {
         }
         let denials = reply.denials.into_iter().map(|reason| (!reason.is_empty()).then_some(reason)).collect();
         let lagging = reply.straying.into_iter().map(NodeId).collect();
-        Ok(RelayResponse { denials, pending_upgrade: reply.outlook.map(agent_info::decode_pending_upgrade), lagging })
+        Ok(BatchResponse { denials, pending_upgrade: reply.outlook.map(agent_info::decode_pending_upgrade), lagging })
     }
 
     async fn call_with_timeout<T>(

@@ -207,7 +207,7 @@ impl Inbound for InboundHandler {
 
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError> {
         let (handle, _) = self.node.get().ok_or(LeaseError::NoLeader)?;
-        handle.relay(heartbeat).await
+        handle.forward_heartbeat(heartbeat).await
     }
 
     async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {

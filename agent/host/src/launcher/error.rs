@@ -90,8 +90,8 @@ pub enum LauncherError {
     WorkDir { path: PathBuf, source: io::Error },
     #[error("cannot notify systemd that {name} has started")]
     Notify { name: String, source: io::Error },
-    #[error("cannot relay the VM's boot notification")]
-    Relay(#[source] io::Error),
+    #[error("cannot forward the VM's boot notification")]
+    ForwardReady(#[source] io::Error),
     #[error(transparent)]
     Directories(crate::guest::directory_shares::DirectoryShareError),
     #[error("cannot serve access checks")]

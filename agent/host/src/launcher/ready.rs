@@ -1,8 +1,8 @@
-//! Relays a VM's boot notification from the runner to systemd.
+//! Forwards a VM's boot notification from the runner to systemd.
 //!
 //! systemd looks up the unit of a message's sender, and drops the message if the sender has already exited
 //! (`sd_notify(3)`). A runner sends each message from a short-lived process. A unit whose runner reports readiness
-//! therefore has an extra, long-lived process, the relay, which receives the notification and forwards it to systemd.
+//! therefore has an extra, long-lived process, the forwarder, which receives the notification and passes it on.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,21 +21,21 @@ const MAX_MESSAGE_BYTES: usize = 4096;
 /// The unit's status text while it counts as started without a notification from its guest.
 pub const AWAITING_NOTIFICATION_STATUS: &str = "no boot notification from the guest yet";
 
-/// Starts the relay, and points the runner's `NOTIFY_SOCKET` at it. The socket is in the unit's temp directory.
+/// Starts the forwarder, and points the runner's `NOTIFY_SOCKET` at it. The socket is in the unit's temp directory.
 ///
-/// If the guest has a readiness check, the relay waits at most `SLOW_START`. After that the check alone decides, so a
+/// If the guest has a readiness check, the forwarder waits at most `SLOW_START`. After that the check alone decides, so a
 /// working guest that cannot notify still becomes ready.
-pub(super) fn spawn_relay(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
+pub(super) fn spawn_forwarder(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
     let path = std::env::temp_dir().join("notify");
     run_dir::remove(&path).map_err(io::Error::other)?;
     let socket = UnixDatagram::bind(&path)?;
-    let mut relay = Command::new(std::env::current_exe()?);
-    relay.args(["gate", "relay"]).stdin(OwnedFd::from(socket));
+    let mut forwarder = Command::new(std::env::current_exe()?);
+    forwarder.args(["gate", "relay"]).stdin(OwnedFd::from(socket));
     if unit.ready.is_some() {
         let wait = unit.start_timeout(true).map_or(SLOW_START, |timeout| timeout.min(SLOW_START));
-        relay.arg(format!("--wait-seconds={}", wait.as_secs()));
+        forwarder.arg(format!("--wait-seconds={}", wait.as_secs()));
     }
-    relay.spawn()?;
+    forwarder.spawn()?;
     runner.env("NOTIFY_SOCKET", path);
     Ok(())
 }
@@ -43,7 +43,7 @@ pub(super) fn spawn_relay(runner: &mut Command, unit: &VmUnit) -> io::Result<()>
 /// Notifies systemd of readiness whenever the socket on standard input receives `READY=1`, or once `wait` has elapsed.
 ///
 /// No other guest message is forwarded, because systemd would trust it as coming from the unit itself.
-pub(super) fn relay(wait: Option<Duration>) -> io::Result<()> {
+pub(super) fn forward(wait: Option<Duration>) -> io::Result<()> {
     let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut message = [0; MAX_MESSAGE_BYTES];
     let mut deadline = wait.map(|wait| Instant::now() + wait);

@@ -174,7 +174,7 @@ fn phase(active: &str, job: &str) -> UnitPhase {
     }
 }
 
-/// Returns the instances whose relays have stopped waiting for the boot notification.
+/// Returns the instances whose units have stopped waiting for the boot notification.
 async fn unnotified(
     bus: &Bus,
     units: &[(InstanceId, UnitPhase, OwnedObjectPath)],

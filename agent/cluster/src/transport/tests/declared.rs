@@ -143,7 +143,7 @@ async fn a_signature_for_another_tls_channel_is_refused() {
     let key = host_key();
     let middle = man_in_the_middle(cluster.nodes[0].address()).await;
     join_at(middle, &key, anchor(cluster.authority.cluster(), &cluster.authority)).await.unwrap_err();
-    // The relay also fails for a host that does not verify the server.
+    // The proxy also fails for a host that does not verify the server.
     let client = JoinClient::new(channel(middle, unverified_client()).await.unwrap());
     let mut joiner = Joiner { client, leaf: Hash::of(b"the man's certificate") };
     let transcript = joiner.hello().await;

@@ -242,7 +242,7 @@ async fn during_a_rotation_hosts_use_the_newest_secret_that_both_have() {
     }
 }
 
-/// Starts a relay that terminates TLS on both sides, so it could read and modify the traffic.
+/// Starts a proxy that terminates TLS on both sides, so it could read and modify the traffic.
 pub async fn man_in_the_middle(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -267,7 +267,7 @@ async fn a_man_in_the_middle_is_detected_by_both_sides() {
     let middle = man_in_the_middle(cluster.nodes[0].address()).await;
     let error = join(&server(0, middle), &secret(1), &join_params(own_server())).await.unwrap_err();
     assert!(matches!(error, JoinError::Hello { source, .. } if matches!(*source, HelloError::Secret { .. })));
-    // The relay also fails if the joiner skips verification: its proof is bound to the wrong certificate.
+    // The proxy also fails if the joiner skips verification: its proof is bound to the wrong certificate.
     let client = JoinClient::new(channel(middle, unverified_client()).await.unwrap());
     let mut joiner = Joiner { client, leaf: Hash::of(b"the man's certificate") };
     let transcript = joiner.hello().await;

@@ -87,19 +87,19 @@ async fn a_lease_renewal_is_granted_or_returns_the_reason() {
 }
 
 #[tokio::test]
-async fn only_servers_may_relay_heartbeats() {
+async fn only_servers_may_forward_heartbeats() {
     let cluster = Cluster::pair().await;
-    let relay = &cluster.nodes[1].transport;
+    let sender = &cluster.nodes[1].transport;
     let heartbeats =
         [None, Some(NodeEpoch(3))].map(|epoch| Heartbeat { node: node(7), epoch, agent: AgentInfo::default() });
-    let denials = relay.relay_heartbeats(node(0), &heartbeats).await.unwrap().denials;
+    let denials = sender.forward_heartbeats(node(0), &heartbeats).await.unwrap().denials;
     assert_eq!(denials, [None, Some("8 at 3".to_owned())]);
-    assert_eq!(relay.relay_heartbeats(node(0), &[]).await, Err(LeaseError::NoLeader));
+    assert_eq!(sender.forward_heartbeats(node(0), &[]).await, Err(LeaseError::NoLeader));
     let mut directory = cluster.directory();
     let worker = Member { raft: None, ..directory.get(node(1)).unwrap().clone() };
     directory = Directory::of([(node(0), directory.get(node(0)).unwrap().clone()), (node(1), worker)]);
     cluster.nodes[0].directory.send_replace(Arc::new(directory));
-    let refused = relay.relay_heartbeats(node(0), &heartbeats).await.unwrap_err();
+    let refused = sender.forward_heartbeats(node(0), &heartbeats).await.unwrap_err();
     assert!(refused.to_string().contains("host 2 is not a server"), "{refused}");
 }
 

@@ -1,4 +1,4 @@
-//! Relays heartbeats to the leader. A server sends everything that arrived during its previous call as one batch, so
+//! Forwards heartbeats to the leader. A server sends everything that arrived during its previous call as one batch, so
 //! the leader's load barely grows with the number of hosts, and no host has to reconnect when the leader changes.
 //!
 //! A host that follows the leader directly moves its renewals to other servers once the leader has been stable for a
@@ -20,11 +20,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::{AssignmentWatchers, Handle};
-use crate::transport::{Beat, Denials, Heartbeat, LeaseError, RelayResponse};
+use crate::transport::{BatchResponse, Beat, Denials, Heartbeat, LeaseError};
 
 /// Maximum number of queued heartbeats. Far more than the number of hosts that follow one server.
 const QUEUE_CAPACITY: usize = 16_384;
-/// Maximum number of heartbeats relayed in one call.
+/// Maximum number of heartbeats forwarded in one call.
 const MAX_BATCH: usize = 4096;
 /// Interval at which a server reports its own agent to the leader, which may have changed.
 const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,21 +40,21 @@ pub(crate) struct QueuedHeartbeat {
 #[derive(Clone)]
 pub(crate) struct WorkerService {
     pub watchers: AssignmentWatchers,
-    /// Queue of heartbeats to relay.
-    relay: mpsc::Sender<QueuedHeartbeat>,
-    /// Whether the last relayed batch reached the leader.
+    /// Queue of heartbeats to forward.
+    queue: mpsc::Sender<QueuedHeartbeat>,
+    /// Whether the last forwarded batch reached the leader.
     reaches_leader: Arc<AtomicBool>,
 }
 
 impl WorkerService {
     /// Returns the state and the receiving end of the heartbeat queue.
     pub fn new(workers: AssignmentWatchers) -> (Self, mpsc::Receiver<QueuedHeartbeat>) {
-        let (relay, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        (Self { watchers: workers, relay, reaches_leader: Arc::new(AtomicBool::new(true)) }, waiting)
+        let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
+        (Self { watchers: workers, queue, reaches_leader: Arc::new(AtomicBool::new(true)) }, waiting)
     }
 }
 
-/// Relays queued heartbeats and reports this node's own agent until the future is dropped.
+/// Forwards queued heartbeats and reports this node's own agent until the future is dropped.
 pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartbeat>) {
     let mut batch = Vec::new();
     let mut report_at = Instant::now();
@@ -75,7 +75,7 @@ pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartb
         if batch.is_empty() {
             continue;
         }
-        let outcome = handle.relay_batch(batch.iter().map(|queued| queued.heartbeat).collect()).await;
+        let outcome = handle.forward_batch(batch.iter().map(|queued| queued.heartbeat).collect()).await;
         let (leader, denials) = match outcome {
             Ok((leader, denials)) => (Ok(leader), denials),
             Err(error) => (Err(error), Vec::new()),
@@ -90,11 +90,11 @@ pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartb
 }
 
 impl Handle {
-    /// Relays a node's heartbeat to the leader, which renews the lease if requested. Returns the leader.
+    /// Forwards a node's heartbeat to the leader, which renews the lease if requested. Returns the leader.
     ///
     /// # Errors
     /// Fails within a few seconds. Returns `NoLeader` if this node is not a server.
-    pub async fn relay(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError> {
+    pub async fn forward_heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError> {
         let (answer, answered) = oneshot::channel();
         self.queue(QueuedHeartbeat { heartbeat, answer: Some(answer) })?;
         answered.await.unwrap_or(Err(LeaseError::NoLeader))
@@ -114,7 +114,7 @@ impl Handle {
 
     fn queue(&self, queued: QueuedHeartbeat) -> Result<(), LeaseError> {
         let serving = self.serving.as_ref().ok_or(LeaseError::NoLeader)?;
-        serving.relay.try_send(queued).map_err(|_| LeaseError::NoLeader)
+        serving.queue.try_send(queued).map_err(|_| LeaseError::NoLeader)
     }
 
     /// Returns the leader known to this node.
@@ -122,7 +122,7 @@ impl Handle {
         self.leaders.borrow().and_then(|raft| self.directory.borrow().node_of(raft))
     }
 
-    async fn relay_batch(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
+    async fn forward_batch(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
         let passed = self.send_to_leader(heartbeats).await;
         if let Some(serving) = &self.serving {
             serving.reaches_leader.store(passed.is_ok(), Ordering::Relaxed);
@@ -139,8 +139,8 @@ impl Handle {
         }
         let to = self.leader().ok_or(LeaseError::NoLeader)?;
         tokio::select! {
-            passed = self.transport.relay_heartbeats(to, &heartbeats) => {
-                let RelayResponse { denials, pending_upgrade: outlook, lagging: straying } = passed?;
+            passed = self.transport.forward_heartbeats(to, &heartbeats) => {
+                let BatchResponse { denials, pending_upgrade: outlook, lagging: straying } = passed?;
                 self.outlook.send_replace(outlook);
                 self.lagging.send_replace(straying);
                 Ok((to, denials))
@@ -175,17 +175,20 @@ mod tests {
         let notifications = Notifications::default();
         let view = local_view::SharedView::new(State::default(), RaftStatus::for_worker(node(1)));
         let handle = Handle::new(&common, inbox, view, &notifications, Some(serving));
-        let relaying = tokio::spawn(run(handle.clone(), waiting));
+        let forwarding = tokio::spawn(run(handle.clone(), waiting));
 
-        assert_eq!(handle.relay(renewal(7, NodeEpoch(2))).await, Err(LeaseError::NoLeader));
+        assert_eq!(handle.forward_heartbeat(renewal(7, NodeEpoch(2))).await, Err(LeaseError::NoLeader));
         notifications.leader.send_replace(Some(raft(0)));
         let denied = |why: &str| Err(LeaseError::Denied(why.to_owned()));
-        let (one, other) = tokio::join!(handle.relay(renewal(7, NodeEpoch(2))), handle.relay(renewal(8, NodeEpoch(3))));
+        let (one, other) = tokio::join!(
+            handle.forward_heartbeat(renewal(7, NodeEpoch(2))),
+            handle.forward_heartbeat(renewal(8, NodeEpoch(3)))
+        );
         assert_eq!((one, other), (denied("7 at 2"), denied("8 at 3")));
 
         let heartbeat_count = || leader.recorder.heartbeats.load(Ordering::Relaxed);
         let before = heartbeat_count();
-        let (unanswered, ()) = tokio::join!(handle.relay(renewal(7, UNANSWERED)), async {
+        let (unanswered, ()) = tokio::join!(handle.forward_heartbeat(renewal(7, UNANSWERED)), async {
             wait_for("a request to the leader", || (), || heartbeat_count() > before).await;
             notifications.leader.send_replace(None);
         });
@@ -197,10 +200,10 @@ mod tests {
             "no response has arrived yet"
         );
         assert_eq!(
-            handle.relay(Heartbeat { node: NodeId(7), epoch: None, agent: AgentInfo::default() }).await,
+            handle.forward_heartbeat(Heartbeat { node: NodeId(7), epoch: None, agent: AgentInfo::default() }).await,
             Ok(node(0))
         );
         assert_eq!(handle.on_worker_heartbeat(NodeId(8), AgentInfo::default()).leader, Some(node(0)));
-        relaying.abort();
+        forwarding.abort();
     }
 }
