@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId, TaskId};
 use blixard_core::unit::{TaskUnit, VmUnit};
+use blixard_sys::ignore_missing;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -312,12 +313,7 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
 /// # Errors
 /// [`FileError::Remove`].
 pub fn remove(path: &Path) -> Result<(), FileError> {
-    match fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(FileError::Remove { path: path.to_owned(), source })
-        }
-        _ => Ok(()),
-    }
+    ignore_missing(fs::remove_file(path)).map_err(|source| FileError::Remove { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use blixard_core::types::InstanceId;
 use blixard_host::guest::saved_files;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::runner::LOGIN_KEY_FILE;
-use blixard_sys::input;
+use blixard_sys::{if_exists, input};
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
@@ -41,9 +41,9 @@ impl Attachments {
         Ok(Self {
             run_files: RUN_FILES
                 .iter()
-                .map(|path| existing(fs::read(path(run_dir, instance))))
+                .map(|path| if_exists(fs::read(path(run_dir, instance))))
                 .collect::<Result<_, _>>()?,
-            disks: DISKS.iter().map(|name| existing(read_disk(name))).collect::<Result<_, _>>()?,
+            disks: DISKS.iter().map(|name| if_exists(read_disk(name))).collect::<Result<_, _>>()?,
         })
     }
 
@@ -61,17 +61,10 @@ impl Attachments {
     }
 }
 
-fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 /// Changes a disk that QEMU has open. The VM user may have replaced it with a link to any other file.
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let Some(mut file) = existing(rustix::fs::open(path, flags, Mode::empty()).map(File::from).map_err(Into::into))?
+    let Some(mut file) = if_exists(rustix::fs::open(path, flags, Mode::empty()).map(File::from).map_err(Into::into))?
     else {
         // An earlier run has left the file on the source.
         return Ok(());
