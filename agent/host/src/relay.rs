@@ -184,7 +184,11 @@ pub fn start(run_dir: &RunDir, instance: &InstanceId) -> Result<StartMode, Relay
     }
 }
 
-fn is_primary(run_dir: &RunDir, instance: &InstanceId) -> Result<bool, RelayError> {
+/// Returns whether the orders make this host the primary of `instance`.
+///
+/// # Errors
+/// `Orders`.
+pub fn is_primary(run_dir: &RunDir, instance: &InstanceId) -> Result<bool, RelayError> {
     let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).map_err(RelayError::Orders)?;
     Ok(matches!(file.as_ref().and_then(|file| file.orders.get(instance)), Some(Order::Primary(_))))
 }

@@ -14,7 +14,7 @@ use blixard_core::limits;
 use blixard_core::migration::{Failure, Orders, Step};
 use blixard_core::replication::{CopyMode, Denial, Order};
 use blixard_core::types::{Attempt, Hash, InstanceId, NodeId};
-use blixard_host::relay::{OrdersFile, Request, Response, write_line};
+use blixard_host::relay::{OrdersFile, Request, Response, is_primary, write_line};
 use blixard_host::run_dir;
 use blixard_sys::{error_chain, input};
 use rustix::event::{PollFd, PollFlags};
@@ -315,7 +315,10 @@ impl Shared {
             (Some(mailbox), Request::Diverge(_)) => mailbox.deliver(|inbox| inbox.diverging.push(client)),
             (Some(mailbox), Request::Start(_)) => mailbox.deliver(|inbox| inbox.starting.push(client)),
             (Some(mailbox), _) => mailbox.deliver(|inbox| inbox.verifying = Some(client)),
-            (None, Request::Diverge(_) | Request::Start(_)) if !self.is_primary(instance) => {
+            // The orders may make this host the primary although no thread has them yet.
+            (None, Request::Diverge(_) | Request::Start(_))
+                if matches!(is_primary(&self.settings.run_dir, instance), Ok(false)) =>
+            {
                 write_line(&client, &Response::Done)?;
             }
             (None, _) => {
@@ -323,14 +326,6 @@ impl Shared {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether the orders may make this host the primary of `instance`, although no thread has them.
-    fn is_primary(&self, instance: &InstanceId) -> bool {
-        let file = run_dir::read::<OrdersFile>(&self.settings.run_dir.relay_orders());
-        !file.is_ok_and(|file| {
-            !matches!(file.as_ref().and_then(|file| file.orders.get(instance)), Some(Order::Primary(_)))
-        })
     }
 
     fn watch(&self, client: &Arc<UnixStream>) {

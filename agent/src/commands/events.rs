@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use blixard_core::types::NodeName;
 use blixard_core::untrusted::escape;
 use blixard_proto::api as proto;
+use blixard_proto::state::copy_date;
 use blixard_sys::wall_clock::now;
 use clap::Args;
 use serde::Serialize;
-use time::OffsetDateTime;
 
 use crate::client::connect;
 use crate::client::follow::{LAST_OUTPUT_DELAY, exists, wait_for_removal};
@@ -166,11 +166,7 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
 
 /// Formats a Unix time in milliseconds as UTC, to the second.
 pub fn format_time(at: u64) -> String {
-    let time = i64::try_from(at / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
-    let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second) = time.to_hms();
-    format!("{year}-{:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+    copy_date(at).replace('T', " ")
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! The timer fires only for a tick that has work to do. Earlier ticks are delivered with it, or when an input arrives,
 //! so an idle server wakes only for heartbeats.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use blixard_core::types::Timestamp;
 use blixard_sys::background::cpu_time;
@@ -77,8 +77,7 @@ impl Ticker {
 
 /// Returns the wall-clock time that a leader stamps on an entry.
 pub fn now() -> Timestamp {
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
+    Timestamp(blixard_sys::wall_clock::now())
 }
 
 #[cfg(test)]

@@ -3,18 +3,13 @@
 //! The kernel charges the pages of a file to the unit that writes them. In the task's unit, a recording on tmpfs or on
 //! a slow disk would use up the task's memory. The client sends the open file, and then the frames.
 
-use std::io::{self, BufReader, IoSlice, IoSliceMut, Read as _, Write as _};
-use std::mem::MaybeUninit;
+use std::io::{self, BufReader, Read as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
-};
-
 use super::{Chunk, End, Frame, Kind, Stream, Writer, create_file, frame, read_frame};
+use crate::files::fd_passing;
 
 /// A connection to the service. After a failure it discards the output, and the recording has no end.
 pub struct Recording(Option<UnixStream>);
@@ -24,11 +19,7 @@ impl Recording {
     pub fn start(socket: &Path, path: &Path) -> io::Result<Self> {
         let service = UnixStream::connect(socket)?;
         let file = create_file(path)?;
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut attached = SendAncillaryBuffer::new(&mut space);
-        let files = [file.as_fd()];
-        attached.push(SendAncillaryMessage::ScmRights(&files));
-        sendmsg(&service, &[IoSlice::new(&[0])], &mut attached, SendFlags::NOSIGNAL)?;
+        fd_passing::send(&service, &[0], file.as_fd())?;
         Ok(Self(Some(service)))
     }
 
@@ -54,13 +45,7 @@ pub fn run() -> io::Result<()> {
 }
 
 fn serve(client: UnixStream) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut attached = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(&client, &mut [IoSliceMut::new(&mut [0])], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
-    let file = attached.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
-        _ => None,
-    });
+    let (_, file) = fd_passing::receive(&client, 1)?;
     let mut writer = Writer::new(file.ok_or_else(|| io::Error::other("the request has no file"))?.into());
     let mut frames = BufReader::new(client);
     let end = loop {
