@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
+use blixard_sys::if_exists;
 use rustix::fs::{Mode, OFlags, open};
 use serde::{Deserialize, Serialize};
 
@@ -40,4 +41,10 @@ impl From<&fs::Metadata> for FileIdentity {
 /// Returns any file system error.
 pub fn anonymous_file(directory: &Path) -> io::Result<fs::File> {
     Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Returns the UTF-8 names in a directory. A missing directory is empty, and any other error fails the whole listing.
+pub(crate) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = if_exists(fs::read_dir(directory))?.into_iter().flatten().collect::<io::Result<Vec<_>>>()?;
+    Ok(entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }

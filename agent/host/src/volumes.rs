@@ -40,6 +40,7 @@ mod standby;
 mod start_check;
 pub mod watch;
 
+use crate::files::names_in;
 use crate::runner::declared_volumes::{self, DeclaredVolume};
 use crate::shell::word;
 use backup_history::BackupSchedule;
@@ -110,14 +111,10 @@ impl VolumeDir {
 
     /// Returns the names that [`Self::path`] accepts.
     fn try_names(&self) -> io::Result<BTreeSet<String>> {
-        let list = |directory: &Path| -> io::Result<Vec<String>> {
-            let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
-            Ok(entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
-        };
-        let mut names = list(&self.0)?;
+        let mut names = names_in(&self.0)?;
         let areas: Vec<_> = names.iter().filter_map(|name| self.area(name)).collect();
         // The failed file system of one instance must not hide the others.
-        names.extend(areas.iter().flat_map(|area| list(area).unwrap_or_default()));
+        names.extend(areas.iter().flat_map(|area| names_in(area).unwrap_or_default()));
         Ok(names.into_iter().collect())
     }
 
@@ -164,10 +161,7 @@ impl VolumeDir {
     /// # Errors
     /// `Read`, `Note`.
     pub fn find(&self, schedule: &BackupSchedule, now: Timestamp) -> Result<Vec<VolumeDirectory>, VolumesError> {
-        let names = match self.try_names() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            names => names.map_err(|source| VolumesError::Read { path: self.0.clone(), source })?,
-        };
+        let names = self.try_names().map_err(|source| VolumesError::Read { path: self.0.clone(), source })?;
         let mut found = Vec::new();
         for name in names.into_iter().filter(|name| is_known(name)) {
             let directory = fs::symlink_metadata(self.path(&name)).ok();

@@ -4,12 +4,13 @@
 //! directory, and therefore vanish together with the page cache. A fence or monitor may be older than the launcher
 //! that wrote a record, so the paths and the format must not change.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use blixard_core::types::{Failover, InstanceId};
 use serde::Serialize;
 
+use crate::files::names_in;
 use crate::run_dir::{self, FileError, RunDir};
 
 /// The record of one run.
@@ -62,14 +63,10 @@ pub fn is_empty(directory: &Path) -> bool {
 }
 
 fn list(directory: &Path) -> io::Result<Vec<Record>> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?.collect::<io::Result<Vec<_>>>()?,
-    };
     // A launcher that was killed before it renamed its temporary file has not started a hypervisor.
-    let record = |entry: fs::DirEntry| {
-        let instance = entry.file_name().to_str()?.strip_suffix(".json")?.split_once('.')?.0.parse().ok()?;
-        Some(Record { instance, path: entry.path() })
+    let record = |name: String| {
+        let instance = name.strip_suffix(".json")?.split_once('.')?.0.parse().ok()?;
+        Some(Record { instance, path: directory.join(&name) })
     };
-    Ok(entries.into_iter().filter_map(record).collect())
+    Ok(names_in(directory)?.into_iter().filter_map(record).collect())
 }

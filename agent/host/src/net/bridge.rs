@@ -6,12 +6,11 @@
 //! taps' MTUs equal to their bridges', and installs the anti-spoofing rules, restoring them after a firewall reload.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use blixard_core::types::InstanceId;
 use blixard_core::unit::VmUnit;
-use blixard_sys::if_exists;
 use sd_notify::NotifyState;
 
 use super::antispoof::AntispoofRules;
@@ -19,6 +18,7 @@ use super::garp::GarpAnnouncer;
 use super::mdns::MdnsResponder;
 use super::tap::Taps;
 use crate::fence::is_suspended;
+use crate::files::names_in;
 use crate::migration::held_for;
 use crate::net::{firewall, host_addresses};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
@@ -122,11 +122,8 @@ pub fn taps(unit: &VmUnit) -> Vec<String> {
 pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<InstalledVm>, TapServiceError> {
     let path = run_dir.vms();
     let failed = |source| TapServiceError::List { path: path.display().to_string(), source };
-    let Some(entries) = if_exists(fs::read_dir(&path)).map_err(failed)? else { return Ok(Vec::new()) };
-    let mut ids = BTreeSet::new();
-    for entry in entries {
-        ids.extend(entry.map_err(failed)?.file_name().to_str().and_then(run_dir::owner::<InstanceId>));
-    }
+    let names = names_in(&path).map_err(failed)?;
+    let ids: BTreeSet<InstanceId> = names.iter().filter_map(|name| run_dir::owner(name)).collect();
     // An instance may have been removed in the meantime. The agent reports unreadable files.
     Ok(ids.iter().filter_map(|id| run_dir::read(&run_dir.vm(id)).ok()?).collect())
 }

@@ -9,6 +9,7 @@ use std::{fs, io};
 use blixard_sys::ignore_missing;
 
 use super::copies::remove;
+use crate::files::names_in;
 
 /// The subdirectory with the previous targets of roots.
 pub const EARLIER: &str = "earlier";
@@ -69,14 +70,7 @@ pub fn retain_as_earlier(root: &Path) {
 }
 
 pub fn list(dir: &Path) -> io::Result<Vec<String>> {
-    match fs::read_dir(dir) {
-        Ok(entries) => {
-            let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-            names.filter(|name| name.as_ref().map_or(true, |name| name != EARLIER)).collect()
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+    Ok(names_in(dir)?.into_iter().filter(|name| name != EARLIER).collect())
 }
 
 /// Removes the previous targets whose retention period has expired.

@@ -19,6 +19,7 @@ use blixard_sys::{durable, ignore_missing};
 
 use super::{ROOT, SharedStorage, StorageError};
 use crate::fence::unsynced::Record;
+use crate::files::names_in;
 
 const DIRECTORY: &str = ".claims";
 
@@ -94,16 +95,11 @@ impl Claim {
 }
 
 fn list(directory: &Path) -> io::Result<Vec<Claim>> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?.collect::<io::Result<Vec<_>>>()?,
-    };
-    let claim = |entry: fs::DirEntry| {
-        let name = entry.file_name().into_string().ok()?;
+    let claim = |name: String| {
         let (image, run) = name.split_once('.')?;
-        Some(Claim { image: image.to_owned(), run: run.to_owned(), path: entry.path() })
+        Some(Claim { image: image.to_owned(), run: run.to_owned(), path: directory.join(&name) })
     };
-    Ok(entries.into_iter().filter_map(claim).collect())
+    Ok(names_in(directory)?.into_iter().filter_map(claim).collect())
 }
 
 #[cfg(test)]

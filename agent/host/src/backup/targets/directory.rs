@@ -23,8 +23,8 @@ use super::Store;
 use crate::backup::capture::Capture;
 use crate::backup::catalog::{Backup, BackupMetadata, Catalog, Entry, is_timestamp};
 use crate::backup::error::OperationError;
-use crate::files::anonymous_file;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::files::{anonymous_file, names_in};
 use crate::volumes::VolumeDir;
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
 use crate::volumes::copy::{
@@ -209,12 +209,8 @@ impl Store for Directory {
             Contents::Backups => ("backup", is_timestamp),
             Contents::Snapshots => ("snapshot", is_snapshot_name),
         };
-        let names = match fs::read_dir(self.own_path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            entries => entries.and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect()),
-        };
-        let names = names.map_err(OperationError::reading(self.own_path()))?.into_iter();
-        let entries = names.filter_map(|name| self.entry(name.into_string().ok().filter(|name| is_name(name))?));
+        let names = names_in(&self.own_path()).map_err(OperationError::reading(self.own_path()))?;
+        let entries = names.into_iter().filter(|name| is_name(name)).filter_map(|name| self.entry(name));
         Ok(Catalog::new(self.location(), format!("{what} of {}", self.instance), entries.collect()))
     }
 
