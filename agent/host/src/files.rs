@@ -48,3 +48,13 @@ pub(crate) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     let entries = if_exists(fs::read_dir(directory))?.into_iter().flatten().collect::<io::Result<Vec<_>>>()?;
     Ok(entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
+
+/// Opens a regular file. A hypervisor may control the name, so this neither follows a symlink nor waits for a FIFO.
+///
+/// # Errors
+/// Any file system error, or the entry is of another type.
+pub fn open_file(path: &Path, flags: OFlags) -> io::Result<fs::File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = fs::File::from(open(path, flags, Mode::RUSR | Mode::WUSR)?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
+}

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use blixard_core::types::Attempt;
+use blixard_host::files::open_file;
 use rustix::fs::OFlags;
 
-use crate::image::open_file;
 use crate::wire::Lineage;
 
 /// More than the resolution of any file system's timestamps.

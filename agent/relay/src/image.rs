@@ -6,8 +6,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use blixard_host::files::open_file;
 use blixard_host::volumes::checksum::is_zero;
-use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom, fallocate, open, seek};
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
 use crate::chunks::CHUNK_BYTES;
@@ -22,13 +23,6 @@ const ZFS_SYNC_TIME: Duration = Duration::from_secs(30);
 /// Returns a number of bytes that fits into a buffer.
 pub fn size(bytes: u64) -> usize {
     usize::try_from(bytes).expect("the size of a buffer fits into memory")
-}
-
-/// Opens a regular file. A hypervisor controls the names in its directory, so a symlink is not followed.
-pub fn open_file(path: &Path, flags: OFlags) -> io::Result<File> {
-    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = File::from(open(path, flags, Mode::RUSR | Mode::WUSR)?);
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
 }
 
 /// Opens an image for reads that bypass the page cache, if its file system can.

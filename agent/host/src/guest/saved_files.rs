@@ -2,14 +2,15 @@
 //! agent uploads them to the cluster. `modules/guest/saved-files.sh` describes the disk format.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read as _};
+use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use blixard_core::command::{MAX_SAVED_BYTES, SavedFiles};
 use blixard_core::types::{Generation, Hash};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 
+use crate::files::open_file;
 use crate::run_dir::{self, FileError};
 use crate::runner::Runner;
 
@@ -19,16 +20,6 @@ pub const DISK: &str = ".saved-files";
 const GENERATION_FILE: &str = ".saved-files.generation";
 const MAGIC: &str = "blixard-files";
 const HEADER_BYTES: usize = 4096;
-
-/// Opens a regular file that belongs to the VM user, who may have replaced it with a symlink or a FIFO.
-///
-/// # Errors
-/// Any file system error, or `InvalidData` for anything but a regular file.
-pub fn open(disk: &Path) -> io::Result<File> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = File::from(rustix::fs::open(disk, flags, Mode::empty())?);
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::ErrorKind::InvalidData.into()) }
-}
 
 /// Parses the disk's header: the sequence number, and the archive's length and hash.
 fn read_header(disk: &mut File) -> Option<(u64, u64, String)> {
@@ -40,12 +31,12 @@ fn read_header(disk: &mut File) -> Option<(u64, u64, String)> {
 
 /// Returns the sequence number of the files on a disk.
 pub fn sequence_number(disk: &Path) -> Option<u64> {
-    read_header(&mut open(disk).ok()?).map(|(number, ..)| number)
+    read_header(&mut open_file(disk, OFlags::RDONLY).ok()?).map(|(number, ..)| number)
 }
 
 /// Returns the files on a disk if their sequence number exceeds `after`. Ignores a corrupt or partly written archive.
 pub fn read(disk: &Path, after: u64) -> Option<SavedFiles> {
-    let mut disk = open(disk).ok()?;
+    let mut disk = open_file(disk, OFlags::RDONLY).ok()?;
     let (number, bytes, hash) = read_header(&mut disk).filter(|(number, ..)| *number > after)?;
     let Some(bytes) = usize::try_from(bytes).ok().filter(|bytes| *bytes <= MAX_SAVED_BYTES) else {
         return Some(SavedFiles { number, archive: Vec::new(), refused_bytes: bytes });

@@ -9,13 +9,14 @@ use std::process::Command;
 use blixard_core::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
 use blixard_sys::ignore_missing;
-use rustix::fs::{Mode, OFlags, Uid};
+use rustix::fs::{OFlags, Uid};
 
 use super::error::{LauncherError, RefusedStart};
 use super::recorder::{self, Outputs};
 use super::run::{self, Terminal};
 use super::{exit, exit_cause, file_error, make_work_dir, record_exit, record_not_started};
 use crate::account::{self, AccountIds};
+use crate::files::open_file;
 use crate::run_dir::{self, InstalledTask, RunDir};
 use crate::runner::Runner;
 use crate::task_output::service::Recording;
@@ -117,8 +118,7 @@ fn result(exit: Exit, job: Option<Exit>) -> Exit {
 /// followed by the job unit's `$EXIT_CODE` and `$EXIT_STATUS`.
 fn job_exit(work_dir: &Path) -> Option<Exit> {
     // The directory belongs to the task's user, who could put a symlink or a FIFO there.
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let disk = fs::File::from(rustix::fs::open(work_dir.join(JOB_DISK), flags, Mode::empty()).ok()?);
+    let disk = open_file(&work_dir.join(JOB_DISK), OFlags::RDONLY).ok()?;
     let mut sector = Vec::new();
     disk.take(SECTOR).read_to_end(&mut sector).ok()?;
     let text = String::from_utf8_lossy(&sector);

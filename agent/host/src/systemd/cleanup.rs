@@ -6,9 +6,11 @@ use std::time::Duration;
 use std::{fs, io};
 
 use blixard_core::types::InstanceId;
+use rustix::fs::OFlags;
 
 use super::{Systemd, UnitsError, file_error};
 use crate::fence::unsynced;
+use crate::files::open_file;
 use crate::guest::saved_files;
 use crate::run_dir;
 
@@ -54,7 +56,7 @@ impl<N> Systemd<N> {
         let disk = self.volumes.path(&instance.to_string()).join(saved_files::DISK);
         let confirmed = saved_files::sequence_number(&self.run_dir.vm_files(instance)).unwrap_or_default();
         let is_unreadable =
-            || saved_files::open(&disk).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+            || open_file(&disk, OFlags::RDONLY).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
         saved_files::read(&disk, confirmed).is_some() || is_unreadable()
     }
 

@@ -1,17 +1,18 @@
 //! The files that belong to one run of a guest, and follow it to the target.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::limits;
 use blixard_core::types::InstanceId;
+use blixard_host::files::open_file;
 use blixard_host::guest::saved_files;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::runner::LOGIN_KEY_FILE;
 use blixard_sys::{if_exists, input};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 /// The files in the run directory. Append new ones at the end: a file is identified by its position.
@@ -37,7 +38,7 @@ impl Attachments {
     /// Reads the files of a paused guest.
     pub fn read(run_dir: &RunDir, instance: &InstanceId, directory: &Path) -> io::Result<Self> {
         let read_disk =
-            |name: &str| input::read_bounded(saved_files::open(&directory.join(name))?, limits::RUNNER_FILE);
+            |name: &str| input::read_bounded(open_file(&directory.join(name), OFlags::RDONLY)?, limits::RUNNER_FILE);
         Ok(Self {
             run_files: RUN_FILES
                 .iter()
@@ -63,14 +64,11 @@ impl Attachments {
 
 /// Changes a disk that QEMU has open. The VM user may have replaced it with a link to any other file.
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
-    let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let Some(mut file) = if_exists(rustix::fs::open(path, flags, Mode::empty()).map(File::from).map_err(Into::into))?
-    else {
+    let Some(mut file) = if_exists(open_file(path, OFlags::WRONLY))? else {
         // An earlier run has left the file on the source.
         return Ok(());
     };
-    let metadata = file.metadata()?;
-    if !metadata.is_file() || metadata.nlink() > 1 {
+    if file.metadata()?.nlink() > 1 {
         return Err(io::ErrorKind::InvalidData.into());
     }
     file.write_all(content)

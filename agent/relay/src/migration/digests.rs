@@ -6,12 +6,13 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
+use blixard_host::files::open_file;
 use blixard_host::run_dir::{self, RunDir};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::chunks::CHUNK_BYTES;
-use crate::image::{open_file, size};
+use crate::image::size;
 
 /// Where an EROFS image has its magic number, its superblock's checksum and its UUID.
 const EROFS_MAGIC: (usize, [u8; 4]) = (1024, 0xe0f5_e1e2_u32.to_le_bytes());

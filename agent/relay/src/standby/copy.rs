@@ -16,6 +16,7 @@ use std::time::UNIX_EPOCH;
 use blixard_core::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, Hash, Timestamp};
 use blixard_host::files::FileIdentity;
+use blixard_host::files::open_file;
 use blixard_host::files::space::SpaceError;
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
@@ -28,7 +29,6 @@ use serde::{Deserialize, Serialize};
 
 use super::undo;
 use crate::handoff::Handoff;
-use crate::image::open_file;
 use crate::qemu::Activity;
 use crate::wire::{ImageSpec, Lineage};
 use crate::worker::Worker;

@@ -11,11 +11,12 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
+use blixard_host::files::open_file;
 use blixard_sys::{durable, if_exists};
 use rustix::fs::OFlags;
 
 use crate::chunks::CHUNK_BYTES;
-use crate::image::{ChunkBuffer, next_data, open_file, write_sparse};
+use crate::image::{ChunkBuffer, next_data, write_sparse};
 use crate::wire::ImageSpec;
 
 /// The unit in which old data is saved, and so the cost of a guest's smallest write.

@@ -8,10 +8,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use rustix::fs::{major, minor};
+use rustix::fs::{OFlags, major, minor};
 
 use super::ext4::{Ext4, Inode, ROOT_INODE, stored_acl};
-use super::survey::{attributes, names, open_file};
+use super::survey::{attributes, names};
+use crate::files::open_file;
 use crate::import::error::SourceError;
 use crate::volumes::copy::{FileDisk, checksum};
 use crate::volumes::progress::Progress;
@@ -38,7 +39,7 @@ pub fn compare(root: &Path, image: &File, progress: &Progress) -> Result<(), Sou
             return lost(property);
         }
         if entry.is_file() {
-            let file = open_file(&path).map_err(unreadable)?;
+            let file = open_file(&path, OFlags::RDONLY).map_err(unreadable)?;
             let expected = checksum(&mut FileDisk::whole(&file).map_err(unreadable)?, progress)?;
             // Each file counts once towards the progress.
             let found = checksum(&mut volume.contents(&inode).map_err(SourceError::Write)?, &Progress::default())?;

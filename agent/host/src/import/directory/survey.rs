@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use rustix::fs::{SeekFrom, lgetxattr, llistxattr, llistxattr_query, seek};
+use rustix::fs::{OFlags, SeekFrom, lgetxattr, llistxattr, llistxattr_query, seek};
 use rustix::io::Errno;
 
 use super::ext4::BLOCK_BYTES;
+use crate::files::open_file;
 use crate::import::error::SourceError;
 use crate::import::workspace::Workspace;
 use crate::shell::word;
@@ -134,11 +135,6 @@ pub fn names(directory: &Path) -> io::Result<Vec<OsString>> {
     Ok(names)
 }
 
-/// Opens a regular file. If something else has replaced it, this neither follows a link nor waits for a writer.
-pub fn open_file(path: &Path) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
-}
-
 /// Returns the extended attributes of an entry, including its ACLs.
 pub fn attributes(path: &Path) -> io::Result<Attributes> {
     /// The kernel's limit for a value and for the list of names.
@@ -162,7 +158,7 @@ fn data_bytes(path: &Path, entry: &Metadata) -> io::Result<u64> {
     if entry.blocks() * BLOCK >= entry.len() {
         return Ok(entry.len());
     }
-    let file = open_file(path)?;
+    let file = open_file(path, OFlags::RDONLY)?;
     let mut at = 0;
     let mut bytes = 0;
     loop {
