@@ -1,10 +1,10 @@
 //! Builds [`Observed`] from loaded units, run directory files and GC roots.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
-use std::{fs, io};
 
 use blixard_core::types::{InstanceId, TaskId};
 use blixard_core::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
@@ -16,6 +16,7 @@ use super::bus::{Bus, BusError};
 use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners, switch};
 use crate::disk_watch::GuestFaults;
 use crate::fence::{self, cgroup_root};
+use crate::files::names_in;
 use crate::launcher::backoff::{self, RestartBackoff};
 use crate::launcher::ready::AWAITING_NOTIFICATION_STATUS;
 use crate::net::bridge::TapFaults;
@@ -216,14 +217,8 @@ fn instance_of<T: FromStr + ToString>(unit: &str, prefix: &str) -> Option<T> {
 
 /// Returns the instances or tasks that have a file in `dir`.
 fn owners<T: FromStr + Ord>(dir: &Path) -> Result<BTreeSet<T>, UnitsError> {
-    let read = || -> io::Result<BTreeSet<T>> {
-        let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
-        Ok(names.iter().filter_map(|name| run_dir::owner(name.to_str()?)).collect())
-    };
-    match read() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-        read => read.map_err(|source| UnitsError::ReadDir { path: dir.to_owned(), source }),
-    }
+    let names = names_in(dir).map_err(|source| UnitsError::ReadDir { path: dir.to_owned(), source })?;
+    Ok(names.iter().filter_map(|name| run_dir::owner(name)).collect())
 }
 
 /// Returns whether a unit exited so recently that it may exit again. Such a unit counts as starting; otherwise a VM in
