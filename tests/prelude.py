@@ -105,6 +105,22 @@ def wait_for_recovery(host):
     wait_for("the cluster to recover", errors, lambda seen: not seen)
 
 
+def wait_for_problem(host, code):
+    """Returns the first problem with this code, once there is one."""
+    seen = wait_for(code, lambda: status(host).get("problemDetails", []), lambda seen: row(seen, "code", code))
+    return row(seen, "code", code)
+
+
+def follow_hint(host, problem, *choices):
+    """For each choice, runs the first command in the problem's hint that contains it. Waits until the problem ends."""
+    for choice in choices:
+        commands = [part for part in problem["hint"].split("`") if part.startswith("blixard ") and choice in part]
+        assert commands, f"no {choice} in the hint of {problem}"
+        host.succeed(commands[0], timeout=MAX_WAIT)
+    wait_for(f"the end of {problem['code']}", lambda: status(host).get("problemDetails", [problem]),
+             lambda seen: all((it["code"], it["subject"]) != (problem["code"], problem["subject"]) for it in seen))
+
+
 def wait_for_state(host, instance, state, timeout=MAX_WAIT):
     """Until an instance is in a state; its row of the status."""
     seen = wait_for(

@@ -73,7 +73,7 @@ with subtest("a person has to say which of two"):
     assert "beta, gamma" in alpha.fail("blixard manifest accept 2>&1")
 
 with subtest("the one that is accepted is head, for all who carry it"):
-    alpha.succeed(f"blixard manifest accept {late.name}", timeout=MAX_WAIT)
+    follow_hint(alpha, wait_for_problem(alpha, "manifest-outdated"), "manifest accept")
     wait_for_held([])
     wait_for_vm(hosts, "db-0")
     wait_for_health(alpha)

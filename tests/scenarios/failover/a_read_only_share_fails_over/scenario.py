@@ -69,13 +69,17 @@ with subtest("a daemon that exits restarts the VM"):
     wait_for_share(gamma)
     assert "virtiofsd exited while files-0 was running" in gamma.succeed("blixard logs files")
 
-with subtest("a directory that becomes unreadable is reported"):
+with subtest("a directory that becomes unreadable is reported, and the hinted restart shares its replacement"):
     def is_reported():
         return any(problem["code"] == "share-unavailable" for problem in status(alpha)["problemDetails"])
 
     assert not is_reported()
     gamma.succeed("chmod 700 /srv/files")
-    wait_for("the problem", is_reported, bool)
+    problem = wait_for_problem(alpha, "share-unavailable")
+    gamma.succeed("rm -r /srv/files && umask 022 && mkdir /srv/files && echo replaced > /srv/files/host")
+    wait_for("the problem to clear", is_reported, lambda seen: not seen)
+    follow_hint(alpha, problem, "vm restart")
+    wait_for("the new directory", lambda: fetch(gamma, "host"), lambda text: text == "replaced\n")
 
 with subtest("the VM fails over to the other host that has the directory"):
     beta.succeed("chmod 755 /srv/files")

@@ -3,6 +3,14 @@
 # A guest that accepts connections until the process in its file `server` is killed.
 GUEST = "/usr/bin/socat TCP-LISTEN:{port},bind=127.0.0.1,fork,reuseaddr /dev/null & echo $! > server; exec sleep infinity"
 PORTS = {"web": 7431, "db": 7432}
+# A guest whose qemu-guest-agent cannot thaw its file systems during its first boot.
+FROZEN_GUEST = r"""mkdir booted && state=frozen || state=thawed
+cat > responses.sed <<END
+s/.*"id":\([0-9]*\).*/{"return":\1}/p
+s/.*fsfreeze-status.*/{"return":"$state"}/p
+s/.*"execute".*/{"error":{"desc":"refused"}}/p
+END
+LC_ALL=C exec /usr/bin/socat UNIX-LISTEN:blixard-guest-agent.sock,fork,unlink-early 'EXEC:/usr/bin/sed -unf responses.sed'"""
 
 
 def shown(vm):
@@ -37,6 +45,7 @@ with subtest("changing the options restarts no VM"):
     before = {name: pid(name) for name in PORTS}
     for vm in wanted["vms"].values():
         vm["checks"] = {"live": {"intervalSeconds": 1, "failureThreshold": 4}}
+    wanted["vms"]["mail"] = small | {"runners": [add_stand_in_runner(alpha, "mail", "qemu", FROZEN_GUEST, "kill $MAINPID")]}
     apply(alpha, wanted)
     for name in PORTS:
         alpha.wait_until_succeeds(f"grep '\"failureThreshold\":4' /run/blixard/vms/{name}-0.json", timeout=MAX_WAIT)
@@ -68,3 +77,8 @@ with subtest("status reports that no guest is restarted while all fail"):
     seen = wait_for("two suppressed restarts", lambda: problems("liveness-suppressed"), lambda seen: len(seen) == 2)
     assert all("network fault" in message for message in seen), seen
     assert {name: pid(name) for name in PORTS} == before
+
+with subtest("the hinted restart helps a guest that hangs, and one that stays frozen"):
+    for code in ["liveness-suppressed", "thaw-failed"]:
+        follow_hint(alpha, wait_for_problem(alpha, code), "vm restart")
+    wait_for("the other guest's restart", lambda: problems("liveness-suppressed"), lambda seen: not seen)

@@ -107,10 +107,10 @@ with subtest("a backup that a crash interrupts is reported, and an operator list
     assert "mail-0 failed, or was interrupted" in problem["message"], problem
     wait_for("the event", lambda: alpha.succeed("blixard events --vm mail"),
              lambda seen: seen.count("crashed or rebooted") == 1)
+    alpha.wait_until_succeeds("blixard volume backups mail --on beta")
+    follow_hint(alpha, problem, "volume backup")
 
 with subtest("damage that a host without the volumes finds is reported, and no host forgets it"):
-    alpha.wait_until_succeeds("blixard volume backups mail --on beta")
-    back_up("mail")
     alpha.succeed(f"cp -a {REPOSITORY}/data /srv/intact",
                   f"find {REPOSITORY}/data -type f -size +1M -exec shred --exact --iterations 1 --force {{}} +")
     serve()

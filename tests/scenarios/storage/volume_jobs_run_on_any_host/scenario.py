@@ -140,6 +140,10 @@ with subtest("scheduled verification finds a damaged backup"):
     beta.fail("systemctl start blixard-backup-verify")
     wait_for("the problem", problems, lambda codes: "backup-damaged" in codes)
     assert "damaged" in alpha.succeed(f"blixard volume backups {far}")
+    damage = wait_for_problem(alpha, "backup-damaged")
+    damaged = beta.succeed(f"echo /srv/backup/{far}/2*").strip()
+    beta.succeed(f"blixard volume backup {far}", f"rm -rf {damaged}", timeout=MAX_WAIT)
+    follow_hint(alpha, damage, "volume verify")
 
 with subtest("in the web UI, an admin takes, verifies, restores and deletes restore points, which an operator only lists"):
     admin = visit("admin", f"vms/{near}")
@@ -194,3 +198,11 @@ with subtest("a copy for another VM leaves the original alone"):
     alpha.succeed(f"blixard volume backup {near}", f"blixard volume restore {near} --as old")
     assert alpha.succeed(f"head -n 1 {VMS}/old-0/data.img").strip() == "orders" and process(alpha, near) == other
     assert "already has volumes" in alpha.fail(f"blixard volume restore {near} --as old 2>&1")
+
+with subtest("the hinted commands replace backups that have vanished"):
+    follow_hint(alpha, wait_for_problem(alpha, "backup-missing"), "volume backup", "volume verify")
+
+with subtest("the hint of an overdue backup covers both targets"):
+    backdate = r's/("expected_since":)[^}]*/\1{"directory":1,"restic":1/'
+    alpha.succeed(f"cd {VMS}/.volumes && flock . sed -Ei '{backdate}' {near}.json", "systemctl restart blixard")
+    follow_hint(alpha, wait_for_problem(alpha, "backup-overdue"), "volume backup", "--target restic")

@@ -52,6 +52,11 @@ with subtest("a larger size grows the image"):
     change("data", 32, "volume data grows from 8 to 32 MiB")
     assert found() == "32 customers"
 
+with subtest("the hinted restart grows an image that is too small"):
+    alpha.succeed(f"rm {HOME}/found; truncate -s 8M {HOME}/data")
+    follow_hint(alpha, wait_for_problem(alpha, "volume-too-small"), "vm restart")
+    assert found() == "32 customers"
+
 with subtest("another name waits for the file, and the command in the hint is all that it takes"):
     change("postgres", 32, "volume data is renamed to postgres")
     hint = f"mv {HOME}/data {HOME}/postgres"
