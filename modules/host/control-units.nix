@@ -53,6 +53,18 @@ in
     "blixard-pause@" = control "pause" "Pause Blixard VM %i";
     "blixard-resume@" = control "resume" "Resume Blixard VM %i";
 
+    # A backup or snapshot starts this. It resumes the guest when that job has finished or died, even without the agent.
+    "blixard-hold@" = lib.recursiveUpdate (control "hold" "Pause Blixard VM %i for a backup") {
+      serviceConfig = {
+        Type = "notify";
+        ExecStopPost = "${lib.getExe cfg.package} gate end-hold %i";
+        # ExecStopPost= can be killed too.
+        Restart = "on-abort";
+        # A guest that the fence has suspended can be resumed only after that.
+        TimeoutStopSec = "infinity";
+      };
+    };
+
     # Does the work of a VM's ExecStopPost= if that has not completed. On some kernels, it dies at once in a cgroup that the
     # fence has killed.
     "blixard-remove-devices@" =

@@ -266,12 +266,15 @@ pub fn report(
             return None;
         }
         let disk_fault = observed.disk_faults.get(id).filter(|_| reports_pauses);
+        let is_paused = reports_pauses && observed.paused.contains(id);
+        let is_as_placed = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| placement.has_unit(unit));
         let phase = match phase_of(placement, vm, !message.is_empty()) {
             InstancePhase::Running | InstancePhase::Starting if disk_fault.is_some() => InstancePhase::Paused,
+            InstancePhase::Starting if is_paused && is_as_placed => InstancePhase::Paused,
             InstancePhase::Running => match observed.unready.get(id) {
                 Some(Unready { was_ready: true, .. }) => InstancePhase::Unready,
                 Some(_) => InstancePhase::Starting,
-                None if reports_pauses && observed.paused.contains(id) => InstancePhase::Paused,
+                None if is_paused => InstancePhase::Paused,
                 None => InstancePhase::Running,
             },
             phase => phase,
@@ -302,8 +305,9 @@ pub fn report(
         };
         let last_exit = exits::last(state, id, placement, observed, phase);
         let is_new_exit = last_exit.is_some() && last_exit != state.instances().get(id)?.last_exit();
-        // This needs no report of its own before the guest runs.
-        let is_known = phase != InstancePhase::Starting && state.level() >= Some(crate::migration::SINCE);
+        // This needs no report of its own before the guest runs, and a guest must not migrate before that.
+        let is_booting = phase == InstancePhase::Starting || observed.booting.contains(id);
+        let is_known = !is_booting && state.level() >= Some(crate::migration::SINCE);
         let mobility = observed.mobility.get(id).copied().filter(|_| is_known);
         let is_news = is_new_exit || (mobility != placement.mobility && !placement.stopping);
         let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends, last_exit, mobility };

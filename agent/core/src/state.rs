@@ -61,6 +61,7 @@ pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation, 
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::fencing::FencingRecord;
+pub use workload::health::Health;
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
 pub use workload::manifests::{ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;

@@ -146,6 +146,8 @@ pub struct GuestAccess {
     pub alive: PathBuf,
     /// The file that records the guest's current run of failed liveness checks.
     pub failing: PathBuf,
+    /// The file that records the guest's readiness, which the cluster does not know during a pause.
+    pub readiness: PathBuf,
     /// The file that records the guest's last known addresses.
     pub last_addresses: PathBuf,
     /// The directory with the socket of qemu-guest-agent, if the guest has that channel and no login key.

@@ -68,7 +68,7 @@ pub struct JobRecord {
     /// The boot clock at the job's creation, which orders jobs.
     #[prost(uint64, tag = "2")]
     pub created_ns: u64,
-    /// Whether the job has paused the guest, which must be resumed if the job is killed.
+    /// Whether a job of release 0.2.0 has paused the guest as an operator would. Its cleanup must resume the guest.
     #[prost(bool, tag = "3")]
     pub has_paused_guest: bool,
     /// The inode of the staged volume directory, which shows whether it has replaced the instance's.

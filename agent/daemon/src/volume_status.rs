@@ -27,12 +27,12 @@ use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};
 
 mod backups;
 mod context;
-mod continued_runs;
 pub(crate) mod copies;
 mod declared;
 mod disks;
 mod guests;
 mod job_events;
+mod runs;
 mod set_aside;
 mod thaw;
 
@@ -83,8 +83,8 @@ pub async fn run<U: Units>(
         let Ok((context, disk_problems)) = gathered else { return };
         let booted_runners = booted_runners(&run_dir, &context.updated);
         let mut guest_reports = guests.update(&context.running, &volumes, &run_dir);
-        let continued = continued_runs::find(&handle, &run_dir);
-        continued_runs::report(&continued, &mut guest_reports);
+        let known_runs = runs::find(&handle, &run_dir);
+        runs::report(&known_runs, &mut guest_reports);
         let all_jobs = jobs.clone();
         let targets = config.backups.clone();
         let inspect = move || Findings::of(&context, &all_jobs.all(), &targets);
@@ -105,7 +105,7 @@ pub async fn run<U: Units>(
         tokio::select! {
             Some(Ok((id, started))) = starting.join_next() => supervisor.record_start(&id, started),
             () = api.volume_job_added() => {}
-            () = continued_runs::changed(&handle, &run_dir, &continued) => {}
+            () = runs::changed(&handle, &run_dir, &known_runs) => {}
             () = copies::changed(&run_dir, &report.copies, if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }

@@ -1,5 +1,5 @@
 //! The disk watch service, which detects full, failed and hanging disks, and resumes the guests that QEMU paused for them.
-//! It also counts and limits the disk IO of these guests.
+//! It also counts and limits the disk IO of these guests, and wakes any that has suspended itself.
 //!
 //! ```text
 //!   launcher ── disk-watch.sock ──▶ gate disk-watch ──▶ INSTANCE.disk-full, INSTANCE.disk-error ──▶ agent
@@ -8,8 +8,8 @@
 //!                                          ╰── one thread for each probe of a file system
 //! ```
 //!
-//! The service is independent of the agent, which the same full disk may have stopped. It exits when no guest has a
-//! writable disk and the agent requests no probes, and systemd starts it again at the next request.
+//! The service is independent of the agent, which the same full disk may have stopped. It exits when no guest needs
+//! it and the agent requests no probes, and systemd starts it again at the next request.
 
 pub mod file_systems;
 mod guest;
@@ -18,7 +18,7 @@ pub(crate) mod qemu;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -34,6 +34,7 @@ use guest_io::IoRecord;
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 
+use crate::hypervisor::holds::{Hold, Holds};
 use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -99,30 +100,9 @@ pub fn limit_errors(run_dir: &RunDir) -> BTreeMap<InstanceId, String> {
 
 /// Returns the guests that wait for space, except those that would stay paused anyway.
 pub fn waiting(run_dir: &RunDir) -> BTreeMap<InstanceId, DiskFull> {
-    let recorded = instances(run_dir, ".disk-full").filter(|instance| !is_paused_by_user(run_dir, instance));
+    let recorded =
+        instances(run_dir, ".disk-full").filter(|instance| !Holds::of(run_dir, instance).has(Hold::Operator));
     recorded.filter_map(|instance| GuestFaults::read(run_dir, &instance).full.map(|full| (instance, full))).collect()
-}
-
-/// Prevents an automatic resume of a guest until the returned file is closed. Call it before pausing a QEMU guest:
-/// QEMU ignores the pause of a guest that it has paused itself.
-///
-/// # Errors
-/// The lock file cannot be created.
-pub fn hold(run_dir: &RunDir, instance: &InstanceId) -> io::Result<File> {
-    let file = File::create(run_dir.vm_pausing(instance))?;
-    file.lock_shared().map(|()| file)
-}
-
-/// Returns whether a guest must stay paused even if there is space.
-fn is_held(run_dir: &RunDir, instance: &InstanceId) -> bool {
-    // The lock is tested first, because a pause writes its marker before it unlocks.
-    let is_pausing = File::open(run_dir.vm_pausing(instance)).is_ok_and(|file| file.try_lock().is_err());
-    is_pausing || is_paused_by_user(run_dir, instance)
-}
-
-/// A stop overrides a user's pause, because the guest must run to shut down.
-fn is_paused_by_user(run_dir: &RunDir, instance: &InstanceId) -> bool {
-    run_dir.vm_paused(instance).exists() && !run_dir.vm_run(instance).stop().exists()
 }
 
 /// Requests that the current run of a VM is watched, if its hypervisor is QEMU. Never blocks.
@@ -203,20 +183,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_is_held_from_the_start_of_a_pause_until_it_is_stopped() {
+    fn a_paused_guest_waits_for_space_only_once_it_is_being_stopped() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = RunDir::new(dir.path());
         let db = "db-0".parse::<InstanceId>().unwrap();
-        run_dir::write(&run_dir.vm_disk_full(&db), &DiskFull { image: "/a".into(), required_bytes: 1 }).unwrap();
-        let look = || (is_held(&run_dir, &db), waiting(&run_dir).contains_key(&db));
-        assert_eq!(look(), (false, true));
-        let pausing = hold(&run_dir, &db).unwrap();
-        assert_eq!(look(), (true, true));
-        run_dir::write(&run_dir.vm_paused(&db), &()).unwrap();
-        // Closing is not enough: a child that a concurrent test has forked may still have the descriptor.
-        pausing.unlock().unwrap();
-        assert_eq!(look(), (true, false));
-        run_dir::write(&run_dir.vm_run(&db).stop(), &()).unwrap();
-        assert_eq!(look(), (false, true));
+        let is_waiting = [run_dir.vm_disk_full(&db), run_dir.vm_paused(&db), run_dir.vm_run(&db).stop()].map(|file| {
+            run_dir::write(&file, &DiskFull { image: "/a".into(), required_bytes: 1 }).unwrap();
+            waiting(&run_dir).contains_key(&db)
+        });
+        assert_eq!(is_waiting, [true, false, true]);
     }
 }

@@ -114,7 +114,7 @@ impl HealthChecks {
     }
 
     /// Sets the guests whose readiness is checked. A guest that the cluster considers ready stays ready until it fails
-    /// several checks.
+    /// several checks. A guest that was paused continues with the readiness that it had.
     pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, (CheckTarget, InstancePhase)>) {
         let mut before = std::mem::take(&mut self.guests);
         for (id, (target, phase)) in wanted {
@@ -124,6 +124,7 @@ impl HealthChecks {
                 Some(known) if known.target == target => known,
                 Some(known) => self.spawn(&id, target, known.status.borrow().clone()),
                 None => {
+                    let phase = if phase == InstancePhase::Paused { self.phase_before_pause(&id) } else { phase };
                     let unready = readiness::initial(&target.check, phase);
                     self.spawn(&id, target, unready)
                 }
@@ -132,10 +133,16 @@ impl HealthChecks {
         }
     }
 
+    /// A guest without a record was paused by a released agent, and counts as ready.
+    fn phase_before_pause(&self, id: &InstanceId) -> InstancePhase {
+        run_dir::read(&(self.find)(id).readiness).ok().flatten().unwrap_or(InstancePhase::Running)
+    }
+
     fn spawn(&self, id: &InstanceId, target: CheckTarget, unready: Option<Unready>) -> Probe<Option<Unready>> {
         let (failure_tx, status) = watch::channel(unready.clone());
         let find = guest_locator(&self.find, id);
         let readiness = Readiness::new(&target.check, target.timing, unready);
+        save(&(self.find)(id).readiness, &readiness.phase());
         let task = tokio::spawn(watch_readiness(target.clone(), find, readiness, failure_tx, self.changes.clone()));
         Probe { target, status, task: task.abort_handle() }
     }
@@ -199,6 +206,7 @@ async fn watch_readiness(
         let result = run_check(&check, &find, timing.timeout()).await;
         let pause = readiness.record(result, began, Instant::now());
         if *failure_tx.borrow() != readiness.unready {
+            save(&find().readiness, &readiness.phase());
             failure_tx.send_replace(readiness.unready.clone());
             changes_tx.send_modify(|count| *count += 1);
         }
@@ -358,6 +366,27 @@ mod tests {
         let timing = CheckTiming { failure_threshold: 9.try_into().ok(), ..target.timing };
         checks.set_targets([(id.clone(), (CheckTarget { timing, ..target }, InstancePhase::Starting))].into());
         assert_eq!(checks.unready(), unready, "other options do not make the guest subject to its start timeout");
+    }
+
+    #[tokio::test]
+    async fn a_pause_does_not_change_whether_a_guest_is_or_was_ready_even_for_the_next_agent() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
+        let check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let id: InstanceId = "web-0".parse().unwrap();
+        let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };
+        let agent = |phase| {
+            let access = GuestAccess { readiness: dir.path().join("readiness"), ..GuestAccess::default() };
+            let mut checks = HealthChecks::new(Arc::new(move |_| access.clone()));
+            checks.set_targets([(id.clone(), (target.clone(), phase))].into());
+            checks
+        };
+        for phase in [InstancePhase::Running, InstancePhase::Unready, InstancePhase::Starting] {
+            assert_eq!(agent(phase).unready(), agent(InstancePhase::Paused).unready(), "{phase:?}");
+        }
+        let passing = agent(InstancePhase::Paused);
+        passing.changes().changed().await.unwrap();
+        assert_eq!(agent(InstancePhase::Paused).unready(), BTreeMap::new());
     }
 
     #[tokio::test]

@@ -44,6 +44,7 @@ use std::{fs, io};
 
 use crate::account::AccountIds;
 use backoff::RestartBackoff;
+use blixard_core::command::InstancePhase;
 use blixard_core::fence::{self, FenceReply, FenceRequest};
 use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, StorePath, TaskId};
 use blixard_core::unit::{ExitRecord, Incoming};
@@ -55,6 +56,7 @@ use crate::console::service;
 use crate::fence::{processes_of, send_request};
 use crate::files::fd_link;
 use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files, shares, socket_access};
+use crate::hypervisor::holds;
 use crate::import::seed;
 use crate::net::bridge;
 use crate::net::tap::Taps;
@@ -107,6 +109,10 @@ pub enum LauncherCommand {
     Pause { name: String },
     /// Resume a VM's guest
     Resume { name: String },
+    /// Pause a VM's guest for a backup, and wait until that has finished or died
+    Hold { name: String },
+    /// End the hold of a backup (`ExecStopPost=`)
+    EndHold { name: String },
     /// Run the tap service, which keeps the taps of running VMs attached to their bridges
     Taps {
         /// Publish VM names over mDNS on this host's bridges
@@ -185,8 +191,14 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         }
         LauncherCommand::Vsock { work_dir } => socket_access::maintain_acl(work_dir).map_err(LauncherError::Vsock),
         LauncherCommand::Seed { source } => return seed::serve(source),
-        LauncherCommand::Pause { name } => parse_instance(name).and_then(|id| pause::set_paused(&run_dir, &id, true)),
-        LauncherCommand::Resume { name } => parse_instance(name).and_then(|id| pause::set_paused(&run_dir, &id, false)),
+        LauncherCommand::Pause { name } => {
+            parse_instance(name).and_then(|id| pause::pause(&run_dir, &id, holds::Hold::Operator))
+        }
+        LauncherCommand::Resume { name } => parse_instance(name).and_then(|id| pause::resume(&run_dir, &id)),
+        LauncherCommand::Hold { name } => {
+            parse_instance(name).and_then(|id| pause::pause(&run_dir, &id, holds::Hold::Backup))
+        }
+        LauncherCommand::EndHold { name } => parse_instance(name).map(|id| holds::backup::end(&run_dir, &id)),
         LauncherCommand::Taps { names } => bridge::run(&run_dir, *names).map_err(LauncherError::TapService),
         LauncherCommand::Consoles => service::run(&run_dir).map_err(LauncherError::Consoles),
         LauncherCommand::DiskWatch => disk_watch::run(&run_dir).map_err(LauncherError::DiskWatch),
@@ -261,6 +273,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
     }
     for pause_file in [
         RunDir::vm_paused,
+        RunDir::vm_backup_hold,
         RunDir::vm_awaits_mirror,
         RunDir::vm_disk_full,
         RunDir::vm_disk_error,
@@ -349,6 +362,10 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         .map_err(|source| RefusedStart::CopyInSync { name: name(), source })?;
     let booted = incoming.as_ref().map_or(&installed.unit.runner, |incoming| &incoming.booted);
     record_boot(run_dir, &installed.unit.instance, booted).map_err(file_error(&name()))?;
+    // The guest may be paused before its first check. One that arrives brings its own record, or is from a
+    // released agent.
+    let phase = if incoming.is_some() { InstancePhase::Running } else { InstancePhase::Starting };
+    run_dir::write(&run_dir.vm_readiness(&installed.unit.instance), &phase).map_err(file_error(&name()))?;
     let reception = incoming.map(|incoming| Reception::open(incoming, &installed.unit.instance, &volumes, &ids));
     let reception = reception.transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
     for previous_run_file in

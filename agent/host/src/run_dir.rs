@@ -151,6 +151,10 @@ impl RunDir {
     pub fn vm_alive(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.alive"))
     }
+    /// Holds the phase that the guest has reached by its readiness check since the VM was started.
+    pub fn vm_readiness(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.readiness"))
+    }
     /// Holds the guest's current run of failed liveness checks.
     pub fn vm_failing(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.failing"))
@@ -175,9 +179,17 @@ impl RunDir {
     pub fn vm_paused(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.paused"))
     }
-    /// Locked while a pause is in progress.
-    pub fn vm_pausing(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.pausing"))
+    /// Exists while the VM is paused for a backup or snapshot.
+    pub fn vm_backup_hold(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.backup-hold"))
+    }
+    /// Locked by the job that needs the VM paused.
+    pub fn backup_hold_owner(&self, instance: &InstanceId) -> PathBuf {
+        self.volume_jobs().join(format!("{instance}.hold-owner"))
+    }
+    /// Locked while a launcher changes the holds of the VM.
+    pub fn vm_control_lock(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.control-lock"))
     }
     /// Holds a [`DiskFull`](crate::disk_watch::DiskFull) while QEMU has paused the guest for lack of space.
     pub fn vm_disk_full(&self, instance: &InstanceId) -> PathBuf {
@@ -191,7 +203,7 @@ impl RunDir {
     pub fn vm_disk_io(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.disk-io"))
     }
-    /// Exists from the end of a pause for a disk fault until the agent sets the guest's clock.
+    /// Exists from the end of a pause for a disk fault or a backup until the agent sets the guest's clock.
     pub fn vm_clock_behind(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.clock-behind"))
     }

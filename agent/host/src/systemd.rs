@@ -51,6 +51,7 @@ use crate::fence;
 use crate::files::space::Space;
 use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
+use crate::hypervisor::holds;
 use crate::nix::{Archives, NixError, NixStore, StorePeers};
 use crate::run_dir::{self, Account, FileError, InstalledTask, InstalledVm, RunDir, RunRecord};
 use crate::runner::Runner;
@@ -115,9 +116,16 @@ impl<N: NixStore> Systemd<N> {
     /// # Errors
     /// [`UnitsError::Connect`].
     pub async fn connect(settings: Settings, nix: N) -> Result<Self, UnitsError> {
-        let bus = Bus::connect(&[VM_PREFIX, AUTO_PREFIX, TASK_PREFIX, TAPS_UNIT, DISK_WATCH_UNIT])
-            .await
-            .map_err(|source| UnitsError::Connect { source })?;
+        let bus = Bus::connect(&[
+            VM_PREFIX,
+            AUTO_PREFIX,
+            TASK_PREFIX,
+            TAPS_UNIT,
+            DISK_WATCH_UNIT,
+            holds::backup::UNIT_PREFIX,
+        ])
+        .await
+        .map_err(|source| UnitsError::Connect { source })?;
         let services = Services { bus, control_dir: settings.control_dir.clone() };
         let volumes = VolumeDir::new(&settings.data_dir);
         let run_dir = RunDir::new(&settings.run_dir);
@@ -210,7 +218,8 @@ impl<N: NixStore> Systemd<N> {
         for of in [
             RunDir::vm_backoff,
             RunDir::vm_paused,
-            RunDir::vm_pausing,
+            RunDir::vm_backup_hold,
+            RunDir::vm_control_lock,
             RunDir::vm_disk_full,
             RunDir::vm_disk_error,
             RunDir::vm_disk_io,
@@ -221,6 +230,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_boot_files,
             RunDir::vm_switch,
             RunDir::vm_alive,
+            RunDir::vm_readiness,
             RunDir::vm_failing,
             RunDir::vm_addresses,
             RunDir::vm_cleaned,

@@ -1141,6 +1141,9 @@ pub struct GuestReport {
     pub continued_in: u64,
     #[prost(uint64, tag = "5")]
     pub started_at: u64,
+    /// A backup or snapshot holds the guest, and no operator does.
+    #[prost(bool, tag = "6")]
+    pub is_paused_for_backup: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Suspension {

@@ -96,15 +96,6 @@ pub trait Hypervisors: Send + Sync {
     /// # Errors
     /// The monitor does not respond.
     fn detach(&self, instance: &InstanceId, pid: i32) -> Result<(), MirrorError>;
-
-    /// Resumes a guest that has started paused.
-    ///
-    /// # Errors
-    /// The monitor does not respond or refuses.
-    fn resume(&self, instance: &InstanceId, pid: i32) -> Result<(), MirrorError> {
-        self.monitor(instance, pid)?.execute("cont", &json!({}))?;
-        Ok(())
-    }
 }
 
 /// The hypervisors in this host's units, whose working directories are in the given directory.

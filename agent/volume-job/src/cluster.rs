@@ -113,8 +113,8 @@ impl Cluster {
         self.call(async |api| obstacle_to_new_volumes(api, id, own).await.map(Response::new))
     }
 
-    pub fn set_paused(&self, id: &InstanceId, paused: bool) -> Result<(), CallError> {
-        let request = proto::SetInstancePausedRequest { instance: id.to_string(), paused };
+    pub fn resume(&self, id: &InstanceId) -> Result<(), CallError> {
+        let request = proto::SetInstancePausedRequest { instance: id.to_string(), paused: false };
         self.call_until_answered(&async |api| api.set_instance_paused(request.clone()).await).map(drop)
     }
 

@@ -12,7 +12,7 @@ mod snapshots;
 mod standby;
 mod waiting;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{InstanceId, NodeName, Timestamp};
@@ -22,6 +22,7 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{Guest, RunState};
 use blixard_host::backup::operation::Operation;
 use blixard_host::fence::wait_while_suspended;
+use blixard_host::hypervisor::holds::backup::BackupHold;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::claim::Claim;
 use blixard_host::volumes::progress::{Progress, Step};
@@ -60,6 +61,7 @@ pub struct Job {
     instance: InstanceId,
     progress: Arc<Progress>,
     recorder: Arc<Recorder>,
+    hold: Mutex<Option<BackupHold>>,
 }
 
 impl Job {
@@ -81,6 +83,7 @@ impl Job {
             local,
             progress: Arc::clone(&recorder.progress),
             recorder: Arc::clone(recorder),
+            hold: Mutex::default(),
         })
     }
 
@@ -139,7 +142,8 @@ impl Job {
         }
         let has_paused = self.recorder.record().has_paused_guest;
         if has_paused && self.state() != RunState::Stopped {
-            self.set_paused(false).map_err(|reason| OperationError::Guest { action: "resume", reason })?;
+            wait_while_suspended(&self.instance);
+            self.cluster.resume(&self.instance)?;
         }
         self.recorder.update(|record| record.has_paused_guest = false)?;
         let _claim = self.wait_for_claim(Duration::MAX)?;
@@ -186,12 +190,12 @@ impl Guest for Job {
     }
 
     fn set_paused(&self, paused: bool) -> Result<(), String> {
-        let change = || {
-            self.recorder.update(|record| record.has_paused_guest = true)?;
-            wait_while_suspended(&self.instance);
-            self.cluster.set_paused(&self.instance, paused)?;
-            self.recorder.update(|record| record.has_paused_guest = paused)
+        let mut hold = self.hold.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed = if paused {
+            BackupHold::take(&self.run_dir, &self.instance).map(|taken| *hold = Some(taken))
+        } else {
+            hold.take().map_or(Ok(()), |hold| hold.release(&self.run_dir, &self.instance))
         };
-        change().map_err(|error| error_chain(&error))
+        changed.map_err(|error| error_chain(&error))
     }
 }

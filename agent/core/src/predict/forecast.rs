@@ -253,8 +253,7 @@ impl Forecast {
     /// Returns how the instances differ from those in `before`.
     pub fn changes_since(&self, before: &State) -> Vec<Change> {
         let running = |state: &State, id: &InstanceId| {
-            let placement =
-                state.running_placement(id).filter(|placed| state.is_alive(placed.node) && !placed.is_finished());
+            let placement = state.observed_placement(id).filter(|placed| !placed.is_finished());
             placement.map(|placement| (placement.node, placement.unit.runner.clone()))
         };
         let ids: BTreeSet<_> = before.instances().keys().chain(self.state.instances().keys()).collect();

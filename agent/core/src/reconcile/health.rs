@@ -25,10 +25,8 @@ pub fn readiness_checks(
     observed: &Observed,
 ) -> BTreeMap<InstanceId, (CheckTarget, InstancePhase)> {
     let check = |(id, placement, vm): (&InstanceId, &Placement, &ObservedVm)| {
-        // A full disk can pause a guest that has never been ready, so the guest must pass its check afterwards.
-        let was_disk_full = placement.phase == InstancePhase::Paused && !placement.message.is_empty();
         let is_unreported_run = vm.restarts > placement.restarts;
-        let phase = if was_disk_full || is_unreported_run { InstancePhase::Starting } else { placement.phase };
+        let phase = if is_unreported_run { InstancePhase::Starting } else { placement.phase };
         let check = placement.unit.ready.clone()?;
         let timing = placement.unit.checks.ready;
         Some((id.clone(), (CheckTarget { check, timing, run: vm.restarts }, phase)))

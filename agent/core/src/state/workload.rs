@@ -2,6 +2,7 @@
 
 pub(super) mod addresses;
 pub(super) mod fencing;
+pub(super) mod health;
 pub(super) mod instance;
 mod inventories;
 pub(super) mod manifest_contents;

@@ -110,6 +110,8 @@ impl proto::api_server::Api for Api {
         while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
             tokio::task::yield_now().await;
         }
+        let shown = instances.iter_mut().filter_map(|explained| explained.instance.as_mut());
+        host_reports::show_guests(&self.host_reports.borrow(), shown, &mut Vec::new());
         let scope = VmScope::current();
         instances.retain(|explained| explained.instance.as_ref().is_some_and(|instance| scope.has_vm(&instance.vm)));
         if instances.is_empty() {
@@ -456,8 +458,10 @@ impl proto::api_server::Api for Api {
             return Err(Status::failed_precondition(format!("{instance} is being stopped")));
         }
         let record = audit::instance_action(if paused { "pause" } else { "resume" }, &unit.instance);
-        self.instances()?.pause(unit, paused).await.map_err(Status::failed_precondition)?;
+        let result = self.instances()?.pause(unit, paused).await;
+        // A request that fails may still have taken or released the operator's hold.
         self.record_action(record);
+        result.map_err(Status::failed_precondition)?;
         Ok(Response::new(proto::SetInstancePausedReply {}))
     }
 

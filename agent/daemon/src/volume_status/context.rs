@@ -36,13 +36,10 @@ impl Context {
         let instances: Vec<InstanceId> = current.filter_map(|directory| directory.name.parse().ok()).collect();
         let started = instances.iter().filter_map(|id| {
             let placement = state.instances().get(id)?.placement.as_ref().filter(|placement| placement.node == node)?;
-            let has_started = match placement.phase {
-                InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused => true,
-                // Images are created and grown during the first start. A guest may never boot without its data.
-                InstancePhase::Starting => placement.restarts > 0,
-                // A refused start reports its own cause.
-                InstancePhase::Ended(_) | InstancePhase::Stopped => false,
-            };
+            // Images are created and grown during the first start. A guest may never boot without its data. A refused
+            // start reports its own cause.
+            let has_restarted = placement.phase == InstancePhase::Starting && placement.restarts > 0;
+            let has_started = placement.health().has_started() || has_restarted;
             let runner = Runner::of(&placement.unit.runner);
             has_started.then(|| StartedInstance { id: id.clone(), runner, disk_mib: placement.request.disk_mib })
         });

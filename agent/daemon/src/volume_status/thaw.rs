@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use blixard_core::types::InstanceId;
 use blixard_host::hypervisor::guest_agent::GuestAgentError;
+use blixard_host::hypervisor::holds::Holds;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -41,7 +42,7 @@ pub fn record_poll(run_dir: &RunDir, id: &InstanceId, error: Option<&GuestAgentE
         Some(error @ (GuestAgentError::Unreachable(_) | GuestAgentError::Invalid)) => {
             let is_overdue = freeze.is_some_and(|at| at.elapsed().is_ok_and(|age| age >= THAW_TIMEOUT));
             // A paused guest cannot respond, and a backup keeps it frozen on purpose.
-            if !is_overdue || known == Thaw::Confirmed(freeze) || run_dir.vm_paused(id).exists() {
+            if !is_overdue || known == Thaw::Confirmed(freeze) || Holds::of(run_dir, id).is_paused() {
                 return;
             }
             let message = format!("the file systems of {id} may still be frozen after a backup or snapshot: {error}");

@@ -2,11 +2,11 @@
 //!
 //! | guest | method | the guest is paused |
 //! | --- | --- | --- |
-//! | stopped or paused | the files themselves | - |
+//! | stopped | the files themselves | - |
 //! | QEMU | QEMU preserves the blocks that the guest overwrites | never |
 //! | QEMU, for a snapshot with reflinks | the files themselves | until they are cloned |
-//! | other, for a snapshot | the files themselves | until they are cloned or copied |
-//! | other, for a backup | temporary local copies, if there is room | until they are cloned or copied |
+//! | other or paused, for a snapshot | the files themselves | until they are cloned or copied |
+//! | other or paused, for a backup | temporary local copies, if there is room | until they are cloned or copied |
 //!
 //! A guest that runs qemu-guest-agent has its file systems frozen at that point in time.
 
@@ -104,7 +104,10 @@ impl<'a> Capture<'a> {
             warnings: Vec::new(),
         };
         let parent = directory.parent().unwrap_or(directory);
-        if let RunState::Running { qmp_socket } = guest.state() {
+        let state = guest.state();
+        if state != RunState::Stopped {
+            // A guest that is paused already needs this hold too, because the other one may end.
+            let qmp_socket = if let RunState::Running { qmp_socket } = state { qmp_socket } else { None };
             let mut freeze = qmp_socket.as_ref().and_then(|socket| Freeze::begin(directory, socket));
             capture.warnings.extend(freeze.as_ref().and_then(Freeze::warning));
             let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(directory, parent));
@@ -199,7 +202,7 @@ impl<'a> Capture<'a> {
 
 impl Drop for Capture<'_> {
     fn drop(&mut self) {
-        // The operation has already failed. The guest's implementation records that it is still paused.
+        // The operation has already failed.
         _ = self.finish();
     }
 }

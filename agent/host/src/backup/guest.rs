@@ -4,6 +4,7 @@ use blixard_core::types::{InstanceId, NodeName};
 
 use crate::account::{AccountError, AccountIds};
 use crate::fence::processes_of;
+use crate::hypervisor::holds::Holds;
 use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -32,7 +33,7 @@ pub trait Guest {
     /// It does not exist.
     fn account(&self) -> Result<AccountIds, AccountError>;
 
-    /// Pauses or resumes the guest through the agent, which suspends its health checks meanwhile.
+    /// Takes or releases the hold of a backup.
     ///
     /// # Errors
     /// Returns the reason for the user.
@@ -45,7 +46,7 @@ impl RunState {
         if processes_of(instance).is_empty() {
             return Self::Stopped;
         }
-        if run_dir.vm_paused(instance).exists() {
+        if Holds::of(run_dir, instance).is_paused() {
             return Self::Paused;
         }
         let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();

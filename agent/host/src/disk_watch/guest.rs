@@ -15,12 +15,13 @@ use serde_json::json;
 
 use super::guest_io::{self, IoRecord};
 use super::qemu::{self, Cause};
-use super::{DiskError, DiskFull, GuestFaults, is_held, notify_agent};
+use super::{DiskError, DiskFull, GuestFaults, notify_agent};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::processes_of;
 use crate::files::probe::{Condition, probe};
 use crate::files::space::HOST_RESERVE_BYTES;
 use crate::hypervisor::ControlSocket;
+use crate::hypervisor::holds::{Hold, Holds};
 use crate::hypervisor::qmp::{Monitor, MonitorError};
 use crate::process::oldest;
 use crate::run_dir::{self, InstalledVm, RunDir};
@@ -41,7 +42,7 @@ const MAX_RESUME_DELAY: Duration = Duration::from_secs(32);
 const MAX_PATH_CHARS: usize = 300;
 const MAX_ERROR_BYTES: usize = 300;
 
-/// Watches the current run of a VM until it exits. Returns early if the guest has no writable disk.
+/// Watches the current run of a VM until it exits. Returns early if there is nothing to watch.
 pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
     let id = &installed.unit.instance;
     if let Some(main) = oldest(&processes_of(id))
@@ -74,7 +75,7 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
     }
 }
 
-/// Waits until the runner has started QEMU, and returns its monitor if the guest has a writable disk.
+/// Waits until the runner has started QEMU, and returns its monitor if the guest has a writable disk or can sleep.
 fn wait_for_qemu(installed: &InstalledVm, main: Pid) -> Option<ControlSocket> {
     let deadline = Instant::now() + QEMU_START_TIMEOUT;
     loop {
@@ -86,7 +87,9 @@ fn wait_for_qemu(installed: &InstalledVm, main: Pid) -> Option<ControlSocket> {
             let Some(control) = ControlSocket::find(&[pid], "qemu", &installed.work_dir) else { continue };
             let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).ok()?;
             let line = String::from_utf8_lossy(&line);
-            return has_writable_disk(&line.split('\0').collect::<Vec<_>>()).then_some(control);
+            let arguments: Vec<_> = line.split('\0').collect();
+            let can_sleep = arguments.iter().any(|one| matches!(one.split([',', '-']).next(), Some("q35" | "pc")));
+            return (can_sleep || has_writable_disk(&arguments)).then_some(control);
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -136,6 +139,10 @@ impl Guest<'_> {
     /// Returns the guest's faults, and resumes it if its writes may succeed. Only the next poll shows whether they did.
     fn poll(&mut self, counts_failures: bool) -> io::Result<GuestFaults> {
         let mut monitor = self.connect()?;
+        let id = &self.installed.unit.instance;
+        if Holds::of(self.run_dir, id).wake_unless_held(&mut monitor)? {
+            eprintln!("blixard gate: {id} had suspended itself, and was woken; disable sleep in the guest");
+        }
         let stalled = qemu::stalled_images(&mut monitor).map_err(io::Error::other)?;
         // A change of the limits waits for the requests in flight.
         if stalled.is_empty() {
@@ -210,13 +217,13 @@ impl Guest<'_> {
     /// Makes QEMU retry the writes, unless the guest must stay paused. Returns whether it has.
     fn resume(&mut self) -> io::Result<bool> {
         let mut monitor = self.connect()?;
-        // Both are checked while connected, so a pause is either seen here or reaches QEMU after the resume.
         let is_stalled = !qemu::stalled_images(&mut monitor).map_err(io::Error::other)?.is_empty();
-        if !is_stalled || is_held(self.run_dir, &self.installed.unit.instance) {
-            return Ok(false);
+        let holds = Holds::of(self.run_dir, &self.installed.unit.instance);
+        let is_resumed = is_stalled && !holds.awaits_relay() && holds.release(Hold::Disk, &mut monitor)?;
+        if is_resumed {
+            self.backoff.record(Instant::now());
         }
-        self.backoff.record(Instant::now());
-        monitor.execute("cont", &json!({})).map(|_| true).map_err(io::Error::other)
+        Ok(is_resumed)
     }
 }
 

@@ -56,6 +56,7 @@ pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
         login,
         alive: run_dir.vm_alive(instance),
         failing: run_dir.vm_failing(instance),
+        readiness: run_dir.vm_readiness(instance),
         last_addresses: run_dir.vm_addresses(instance),
     }
 }

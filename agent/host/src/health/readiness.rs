@@ -28,10 +28,10 @@ pub(super) struct Readiness {
     timing: CheckTiming,
 }
 
-/// Returns the readiness of a guest before its first check, from the phase that the cluster knows.
+/// Returns the readiness of a guest before its first check, from its last known phase.
 pub(super) fn initial(check: &HealthCheck, phase: InstancePhase) -> Option<Unready> {
-    let is_ready = matches!(phase, InstancePhase::Running | InstancePhase::Paused);
-    (!is_ready).then(|| Unready { why: waiting_for(check), was_ready: phase == InstancePhase::Unready })
+    (phase != InstancePhase::Running)
+        .then(|| Unready { why: waiting_for(check), was_ready: phase == InstancePhase::Unready })
 }
 
 fn waiting_for(check: &HealthCheck) -> String {
@@ -41,6 +41,15 @@ fn waiting_for(check: &HealthCheck) -> String {
 impl Readiness {
     pub fn new(check: &HealthCheck, timing: CheckTiming, unready: Option<Unready>) -> Self {
         Self { unready, reported_at: None, failing: None, waiting: waiting_for(check), timing }
+    }
+
+    /// Returns the phase from which [`initial`] restores this readiness.
+    pub const fn phase(&self) -> InstancePhase {
+        match self.unready {
+            None => InstancePhase::Running,
+            Some(Unready { was_ready: true, .. }) => InstancePhase::Unready,
+            Some(_) => InstancePhase::Starting,
+        }
     }
 
     /// Records the result of a check that ran from `began` to `now`. Returns the pause before the next one.

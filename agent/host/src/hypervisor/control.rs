@@ -13,13 +13,16 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connec
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
+use crate::fence::processes_of;
 use crate::files::pinned::Pinned;
 use crate::hypervisor::qmp::Monitor;
+use crate::run_dir::InstalledVm;
+use crate::runner::Runner;
 
 /// Timeout for QEMU to accept a shutdown request. The caller repeats the request.
 const POWERDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a pause or resume. A pause waits for in-flight disk requests.
-const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of an HTTP response.
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 
@@ -40,6 +43,12 @@ enum Protocol {
 }
 
 impl ControlSocket {
+    /// Returns the control socket of a running VM.
+    pub(crate) fn of(installed: &InstalledVm) -> Option<Self> {
+        let hypervisor = Runner::of(&installed.unit.runner).hypervisor()?;
+        Self::find(&processes_of(&installed.unit.instance), &hypervisor, &installed.work_dir)
+    }
+
     /// Returns the control socket that one of these processes serves, if any does.
     pub fn find(processes: &[Pid], hypervisor: &str, work_dir: &Path) -> Option<Self> {
         processes.iter().find_map(|pid| {
@@ -68,19 +77,15 @@ impl ControlSocket {
         self.monitor(POWERDOWN_TIMEOUT)?.execute("system_powerdown", &json!({})).map(drop).map_err(io::Error::other)
     }
 
-    /// Pauses or resumes the guest. Succeeds if the guest is already in that state.
-    pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
+    pub(super) fn is_qmp(&self) -> bool {
+        self.protocol == Protocol::Qmp
+    }
+
+    /// Pauses or resumes the guest of a hypervisor without QMP. Succeeds if the guest is already in that state.
+    pub(super) fn set_paused(&self, paused: bool) -> io::Result<()> {
         let choose = |pause, resume| if paused { pause } else { resume };
         match &self.protocol {
-            Protocol::Qmp => {
-                // The relay uses the monitor before or after this connection, so it notices a guest that was resumed.
-                let mut monitor = self.monitor(PAUSE_TIMEOUT)?;
-                let status = monitor.execute("query-status", &json!({})).map_err(io::Error::other)?;
-                if matches!(status["status"].as_str(), Some("finish-migrate" | "postmigrate")) {
-                    return Err(io::Error::other("the guest is migrating"));
-                }
-                monitor.execute(choose("stop", "cont"), &json!({})).map(drop).map_err(io::Error::other)
-            }
+            Protocol::Qmp => Err(io::ErrorKind::Unsupported.into()),
             Protocol::CloudHypervisor => {
                 // cloud-hypervisor rejects a transition to its current state.
                 let info: Value = serde_json::from_slice(&self.http("GET /api/v1/vm.info", "")?)?;

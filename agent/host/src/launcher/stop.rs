@@ -17,10 +17,10 @@ use rustix::process::{
 };
 use sd_notify::NotifyState;
 
-use super::{LauncherError, file_error, pause};
+use super::{LauncherError, file_error};
 use crate::account::{self, AccountIds};
-use crate::fence::processes_of;
-use crate::migration::held_for;
+use crate::hypervisor::ControlSocket;
+use crate::hypervisor::holds::{Connection, Holds};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -61,7 +61,13 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
     // A full run directory must not prevent a clean shutdown.
     let record = StopRecord::create(&run_dir.vm_run(id).stop());
     let record = record.inspect_err(|error| eprintln!("blixard gate: {}", blixard_sys::error_chain(error))).ok();
-    let outcome = shut_down(&installed, pid, &main, Instant::now() + timeout);
+    let deadline = Instant::now() + timeout;
+    let resumed =
+        Connection::open(run_dir, id).and_then(|mut guest| Holds::of(run_dir, id).override_for_stop(&mut guest));
+    if let Err(error) = resumed {
+        eprintln!("blixard gate: cannot ensure that {id} is resumed before shutdown: {error}");
+    }
+    let outcome = shut_down(&installed, pid, &main, deadline);
     let cause = *outcome.as_ref().unwrap_or(&ExitCause::NoShutdownRequest);
     if cause != ExitCause::Shutdown {
         eprintln!("blixard gate: {id}: {cause}");
@@ -78,7 +84,7 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
 /// Waits until the guest may be resumed. Returns false if the guest must stay paused, or has exited.
 fn await_release(run_dir: &RunDir, id: &InstanceId, main: &OwnedFd) -> io::Result<bool> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    while held_for(run_dir, id).is_some() || run_dir.vm_awaits_mirror(id).exists() {
+    while Holds::of(run_dir, id).awaits_relay() {
         if Instant::now() >= deadline || wait(&[main], Instant::now() + RELEASE_POLL_INTERVAL)? == [true] {
             return Ok(false);
         }
@@ -113,11 +119,6 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
     let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP));
     ids.and_then(|ids| ids.drop_privileges())
         .map_err(|source| LauncherError::Account { name: id.to_string(), source })?;
-    // A paused guest would not see the request.
-    let _ = pause::signal(&processes_of(id), Signal::CONT);
-    if let Some(Err(error)) = pause::control(installed, &processes_of(id)).map(|control| control.set_paused(false)) {
-        eprintln!("blixard gate: cannot ensure that {id} is resumed before shutdown: {error}");
-    }
     // Adopt the processes that microvm-shutdown orphans, so that they can be reaped.
     set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| wait_error(pid)(error.into()))?;
     let runner = Runner::of(&installed.unit.runner);
@@ -128,7 +129,7 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
     command.env_remove("NOTIFY_SOCKET").process_group(0);
     let request = || {
         // Use QMP first: QEMU serves one client at a time, and the script may stay connected.
-        let control = is_qemu.then(|| pause::control(installed, &processes_of(id))).flatten();
+        let control = is_qemu.then(|| ControlSocket::of(installed)).flatten();
         let is_delivered = control.is_some_and(|control| control.power_down().is_ok());
         let script = program.exists().then(|| command.spawn()).transpose();
         let script = script.map_err(|source| LauncherError::Execute { program: program.clone(), source })?;

@@ -90,6 +90,12 @@ pub enum UnitsError {
          hint: free some space there; the guest then resumes automatically"
     )]
     DiskFull { instance: InstanceId, image: String },
+    #[error(
+        "cannot resume {instance} yet: a backup or snapshot is copying its volumes\n\
+         hint: the guest resumes after that; if the job hangs, run `systemctl stop blixard-hold@{instance}` on its \
+         host"
+    )]
+    HeldForBackup { instance: InstanceId },
     #[error("cannot resume {instance}: its writes to {image} still fail\nhint: see `blixard status`")]
     DiskError { instance: InstanceId, image: String },
     #[error(

@@ -17,6 +17,7 @@ use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners, switch};
 use crate::disk_watch::GuestFaults;
 use crate::fence::{self, cgroup_root};
 use crate::files::names_in;
+use crate::hypervisor::holds::Holds;
 use crate::launcher::backoff::{self, RestartBackoff};
 use crate::launcher::ready::AWAITING_NOTIFICATION_STATUS;
 use crate::net::bridge::TapFaults;
@@ -105,7 +106,7 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
             observed.paused.insert(instance.clone());
             observed.suspended.insert(instance.clone());
         } else if matches!(vm.phase, UnitPhase::Running | UnitPhase::Starting) {
-            if run_dir.vm_paused(instance).exists() {
+            if Holds::of(run_dir, instance).is_paused() {
                 observed.paused.insert(instance.clone());
             } else if let Some(fault) = GuestFaults::read(run_dir, instance).pause() {
                 observed.paused.insert(instance.clone());

@@ -9,13 +9,14 @@ use blixard_core::types::InstanceId;
 use blixard_core::unit::{GuestAccess, Observed, VmUnit};
 use tokio::task::JoinHandle;
 
-use super::{Systemd, UnitsError, file_error};
+use super::{Systemd, UnitsError};
 use crate::disk_watch::GuestFaults;
 use crate::guest::exec::{self, Connection, ExecError};
 use crate::guest::{agent_exec, network};
 use crate::hypervisor::guest_agent::{GuestAgent, GuestAgentError};
+use crate::hypervisor::holds::{Hold, Holds};
 use crate::nix::NixStore;
-use crate::{disk_watch, fence, run_dir};
+use crate::{disk_watch, fence};
 
 /// Timeout for a command that sets the guest's clock.
 const CLOCK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,24 +37,26 @@ impl<N: NixStore> Systemd<N> {
             return Err(UnitsError::Suspended { instance: instance.clone() });
         }
         let unit = format!("blixard-{action}@{instance}.service");
-        // A full run directory must not prevent a pause.
-        let _pausing = paused.then(|| disk_watch::hold(&self.run_dir, instance).ok());
-        match self.services.bus.job("StartUnit", &(&*unit, "replace")).await {
+        let holds = Holds::of(&self.run_dir, instance);
+        let was_paused = holds.has(Hold::Operator);
+        let result = self.services.bus.job("StartUnit", &(&*unit, "replace")).await;
+        self.services.bus.touch();
+        match result {
             Ok(result) if result == "done" => {}
             Ok(_) => return Err(UnitsError::Pause { action, instance: instance.clone(), unit }),
             Err(source) => return Err(UnitsError::Start { unit, source }),
         }
-        let marker = self.run_dir.vm_paused(instance);
-        let was_paused = marker.exists();
-        let noted = if paused { run_dir::write(&marker, &()) } else { run_dir::remove(&marker) };
-        self.services.bus.touch();
-        if !paused {
-            self.confirm_writes(vm).await?;
-            if was_paused {
-                let _ = tokio::time::timeout(CLOCK_SYNC_TIMEOUT, self.spawn_clock_sync(instance)).await;
-            }
+        if paused {
+            return Ok(());
         }
-        noted.map_err(file_error(&unit))
+        if holds.has(Hold::Backup) {
+            return Err(UnitsError::HeldForBackup { instance: instance.clone() });
+        }
+        self.confirm_writes(vm).await?;
+        if was_paused {
+            let _ = tokio::time::timeout(CLOCK_SYNC_TIMEOUT, self.spawn_clock_sync(instance)).await;
+        }
+        Ok(())
     }
 
     /// Fails if a resumed guest still cannot write: QEMU accepts the resume, and pauses the guest again.
@@ -82,7 +85,7 @@ impl<N: NixStore> Systemd<N> {
         Ok(())
     }
 
-    /// Sets the clocks of the guests that have resumed after a full disk or a suspension, possibly while the agent was down.
+    /// Sets the clocks of the guests that have resumed without a request, possibly while the agent was down.
     pub(super) fn set_clocks_behind(&self, observed: &Observed) {
         for instance in observed.vms.keys().filter(|instance| !observed.paused.contains(*instance)) {
             if std::fs::remove_file(self.run_dir.vm_clock_behind(instance)).is_ok() {

@@ -198,7 +198,7 @@ fn another_hypervisor_is_resumed_before_the_target_is_written_and_after_a_failur
     assert_eq!((host.pauses.take().len(), host.state.replace(RunState::Paused)), (2, running));
     fs::remove_file(host.path("backup.json")).unwrap();
     host.back_up("data", 0);
-    assert_eq!(host.pauses.take(), [], "a guest that a user paused stays paused");
+    assert_eq!(host.pauses.take(), [(true, 0), (false, 0)], "the user may resume the guest meanwhile");
 }
 
 #[test]

@@ -40,6 +40,8 @@ pub struct Host {
     pub is_target_damaged: Cell<bool>,
     pub progress: Progress,
     pub now: Cell<u64>,
+    /// Exchanged with `state` while a backup holds the guest.
+    pub other_state: RefCell<RunState>,
     pub state: RefCell<RunState>,
     /// The requests to pause and resume, with the number of backups that existed at each.
     pub pauses: RefCell<Vec<(bool, usize)>>,
@@ -67,7 +69,7 @@ impl Guest for Host {
     }
 
     fn set_paused(&self, paused: bool) -> Result<(), String> {
-        self.state.replace(if paused { RunState::Paused } else { RunState::Running { qmp_socket: None } });
+        self.state.swap(&self.other_state);
         let started = fs::read_dir(self.target().join("db-0/unfinished")).map_or(0, Iterator::count);
         self.pauses.borrow_mut().push((paused, started));
         if paused && self.is_pause_failing.get() { Err("timed out".to_owned()) } else { Ok(()) }
@@ -87,6 +89,7 @@ impl Host {
             is_target_damaged: Cell::new(false),
             progress: Progress::default(),
             now: Cell::new(20_000 * DAY_MS),
+            other_state: RefCell::new(RunState::Paused),
             state: RefCell::new(RunState::Stopped),
             pauses: RefCell::default(),
             is_pause_failing: Cell::new(false),

@@ -16,13 +16,14 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 /// The files in the run directory. Append new ones at the end: a file is identified by its position.
-const RUN_FILES: [fn(&RunDir, &InstanceId) -> PathBuf; 6] = [
+const RUN_FILES: [fn(&RunDir, &InstanceId) -> PathBuf; 7] = [
     RunDir::vm_login,
     RunDir::vm_switch,
     RunDir::vm_alive,
     RunDir::vm_addresses,
     RunDir::vm_paused,
     RunDir::vm_clock_behind,
+    RunDir::vm_readiness,
 ];
 /// The small disks that the launcher creates in the working directory, likewise.
 const DISKS: [&str; 2] = [saved_files::DISK, LOGIN_KEY_FILE];
@@ -88,7 +89,8 @@ mod tests {
             run_dir::write_bytes(&directory.path().join(path), &[content]).unwrap();
         }
         let files = Attachments::read(&RunDir::new(directory.path()), &"db-0".parse().unwrap(), directory.path());
-        let released = b"\x06\x01\x01a\x01\x01b\x01\x01c\x01\x01d\x01\x01e\x01\x01f\x02\x01\x01g\x01\x01h";
+        // A released relay ignores the seventh file, which is missing here.
+        let released = b"\x07\x01\x01a\x01\x01b\x01\x01c\x01\x01d\x01\x01e\x01\x01f\x00\x02\x01\x01g\x01\x01h";
         assert_eq!(postcard::to_stdvec(&files.unwrap()).unwrap(), released);
     }
 }

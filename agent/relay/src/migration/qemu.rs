@@ -1,8 +1,10 @@
 //! QEMU's commands for a migration.
 
+use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
+use blixard_host::hypervisor::holds::{Hold, Holds};
 use blixard_host::hypervisor::qmp::{Monitor, MonitorError};
 use blixard_host::migration::Progress;
 use serde_json::{Value, json};
@@ -126,14 +128,17 @@ fn begin(monitor: &mut Monitor, command: &str, capability: &str, stream: OwnedFd
     monitor.execute(command, &json!({ "uri": format!("fd:{FD_NAME}") })).map(drop)
 }
 
-/// Resumes the guest, and tells the switches where it is.
+/// Lifts the hold of a migration. Returns whether the guest runs now, and then tells the switches where it is.
 ///
 /// # Errors
 /// The monitor does not respond, or QEMU cannot lock the images.
-pub fn resume(monitor: &mut Monitor) -> Result<(), MonitorError> {
-    monitor.execute("cont", &json!({}))?;
+pub fn resume(holds: Holds<'_>, monitor: &mut Monitor) -> io::Result<bool> {
+    if !holds.lift(Hold::Migration, monitor)? {
+        return activate_disks(monitor).map(|()| false).map_err(io::Error::other);
+    }
     // These are QEMU's defaults after a migration.
-    monitor.execute("announce-self", &json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 })).map(drop)
+    let timing = json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 });
+    monitor.execute("announce-self", &timing).map(|_| true).map_err(io::Error::other)
 }
 
 /// Locks the images of a guest that stays paused, as `cont` would. They cannot be mirrored or backed up before that.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_core::manifest::MigrationPolicy;
 use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Address, BootTime, NodeId};
+use blixard_host::hypervisor::holds::Holds;
 use blixard_host::migration::{Hold, Progress, held_for};
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumesError;
@@ -229,13 +230,9 @@ impl Migrator {
                 std::thread::sleep(CANCEL_POLL_INTERVAL);
             }
             if run_state(&mut monitor).map_err(failed)? == "postmigrate" {
-                qemu::resume(&mut monitor).map_err(failed)?;
+                qemu::resume(Holds::of(self.run_dir(), &self.instance), &mut monitor).map_err(failed)?;
                 let held_at = self.run_dir().vm_hold(&self.instance).metadata().and_then(|hold| hold.modified());
                 self.note_pause(held_at.ok().and_then(|at| at.elapsed().ok()));
-                // Only `cont` leaves that state.
-                if self.run_dir().vm_paused(&self.instance).exists() {
-                    monitor.execute("stop", &json!({})).map_err(failed)?;
-                }
             }
         }
         Ok(())

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Attempt, BootTime, NodeId};
+use blixard_host::hypervisor::holds::Holds;
 use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::migration::{Hold, held_for};
 use blixard_host::run_dir;
@@ -180,11 +181,8 @@ impl Migrator {
     fn resume_arrived(&self, monitor: Option<Monitor>) -> Result<Option<BootTime>, Failure> {
         let connect = || self.qemu().map(|pid| self.monitor(pid));
         let Some(mut monitor) = monitor.map(Ok).or_else(connect).transpose()? else { return Ok(None) };
-        if self.run_dir().vm_paused(&self.instance).exists() {
-            return qemu::activate_disks(&mut monitor).map(|()| None).map_err(failed);
-        }
-        qemu::resume(&mut monitor).map_err(failed)?;
-        Ok(Some(boot_time::now()))
+        let is_resumed = qemu::resume(Holds::of(self.run_dir(), &self.instance), &mut monitor).map_err(failed)?;
+        Ok(is_resumed.then(boot_time::now))
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use blixard_core::replication::Guard;
+use blixard_host::hypervisor::holds::{self, Holds};
 use blixard_host::migration::Hold;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::watch::Event;
@@ -379,9 +380,15 @@ impl Primary<'_> {
         // The delay keeps a monitor that fails at once from being polled in a loop.
         let delay = |_: &MirrorError| std::thread::sleep(RETRY_DELAY);
         if self.may_resume() {
-            return Some(
-                mailbox.spawn(move || Outcome::Resumed(hypervisors.resume(&instance, pid).inspect_err(delay))),
-            );
+            let run_dir = self.worker.settings().run_dir.clone();
+            let lift = move || {
+                let mut monitor = hypervisors.monitor(&instance, pid)?;
+                Holds::of(&run_dir, &instance)
+                    .lift(holds::Hold::Mirror, &mut monitor)
+                    .map(drop)
+                    .map_err(MirrorError::Unreachable)
+            };
+            return Some(mailbox.spawn(move || Outcome::Resumed(lift().inspect_err(delay))));
         }
         if self.guest.next_request.is_some_and(|at| Instant::now() < at && !self.replicas.is_empty()) {
             return None;

@@ -10,7 +10,7 @@ def web():
 with subtest("the VM is starting until its guest responds, and the reason is reported"):
     start_all()
     wait_for_cluster(hosts)
-    seen = wait_for("a reason", web, lambda vm: vm.get("reason") and vm["node"])
+    seen = wait_for("a reason", web, lambda vm: "readiness check" in (vm.get("reason") or ""))
     assert seen["state"] == "starting" and "http://192.168.1.100:80/" in seen["reason"], seen
     wait_for_state(alpha, "web-0", "running")
     assert "web-0" in answer(alpha, "web-0")

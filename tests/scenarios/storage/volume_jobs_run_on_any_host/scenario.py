@@ -43,6 +43,13 @@ def start_job(command):
     return json.loads(alpha.succeed(f"blixard volume {command} --no-wait --json"))["jobs"][0]["id"]
 
 
+def hold_like_a_backup(instance):
+    """Pauses a guest on beta until the unit `owner` is stopped. A real job's pause is too short to observe."""
+    script = f"systemctl restart blixard-hold@{instance} && systemd-notify --ready && {WAITS}"
+    beta.succeed(f"systemd-run --unit=owner --collect --service-type=notify -p NotifyAccess=all --setenv=PATH "
+                 f"flock /run/blixard/volume-jobs/{instance}.hold-owner sh -c '{script}'")
+
+
 def visit(role, path=""):
     identity = alpha.succeed(f"cd /run; blixard user add {role} --role {role} > /dev/null; cat {role}.pem")
     page = browser.sign_in(PAGE, identity)
@@ -132,8 +139,24 @@ with subtest("a guest that a killed backup has paused is resumed"):
     beta.fail(f"prlimit --core=0 --fsize=100000 blixard volume backup {far} --to /srv/backup")
     wait_for("the cleanup", lambda: alpha.succeed("blixard volume jobs"),
              lambda said: re.search("backup .* was killed", said))
-    beta.fail(f"test -e /run/blixard/vms/{far}.paused")
-    assert len(re.findall(f"resume {far}", alpha.succeed("blixard events"))) >= 2
+    is_paused = f"grep 'State:.T' /proc/{beta.get_unit_property(unit(beta, far), 'MainPID')}/status"
+    beta.wait_until_fails(is_paused)
+
+with subtest("a backup and an operator each hold a guest, and the backup's hold ends with its owner without the agent"):
+    hold_like_a_backup(far)
+    wait_for("the reason", lambda: wait_for_state(alpha, far, "paused")["reason"], lambda seen: "backup" in seen)
+    assert "a backup or snapshot is copying" in alpha.fail(f"blixard vm resume {far} 2>&1")
+    beta.succeed(is_paused, f"blixard vm pause {far}", "systemctl stop owner")
+    beta.wait_until_fails(f"test -e /run/blixard/vms/{far}.backup-hold")
+    # A unit that is killed while it stops leaves its file behind.
+    beta.succeed(is_paused, f"touch /run/blixard/vms/{far}.backup-hold", f"blixard vm resume {far}")
+    beta.fail(is_paused)
+    hold_like_a_backup(far)
+    beta.succeed("systemctl stop blixard", is_paused, "systemctl stop owner")
+    beta.wait_until_fails(is_paused)
+    beta.succeed("systemctl start blixard")
+    wait_for_cluster([alpha, beta], servers=1)
+    wait_for_state(alpha, far, "running")
 
 with subtest("scheduled verification finds a damaged backup"):
     beta.succeed(f"printf X | dd of=$(echo /srv/backup/{far}/2*/data.img) conv=notrunc status=none")

@@ -9,10 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::InstancePhase;
 use crate::manifest::VmSpec;
 use crate::schedule::Clock;
-use crate::state::{Instance, Placement, State};
+use crate::state::{Health, Instance, Placement, State};
 use crate::types::{Failover, InstanceId, NodeId, Timestamp, VmName};
 
 /// How long a guest is assumed to keep serving while its host applies a change that needs no restart.
@@ -33,17 +32,12 @@ pub enum Readiness {
 /// Returns the readiness of an instance. `declared` is its VM's newest spec.
 #[must_use]
 pub fn readiness(state: &State, id: &InstanceId, declared: &VmSpec, clock: Clock) -> Readiness {
-    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_deref());
-    let Some(placement) = placement.filter(|placement| !placement.stopping && state.is_alive(placement.node)) else {
-        return Readiness::Down;
-    };
+    let Some(placement) = state.observed_placement(id) else { return Readiness::Down };
     let min_healthy_ms = running_spec(state, id, placement, declared).min_healthy_ms();
-    match placement.phase {
-        InstancePhase::Running if has_run_for(state, placement, min_healthy_ms, clock) => Readiness::Ready,
-        InstancePhase::Running => Readiness::WarmingUp,
-        InstancePhase::Starting
-            if placement.keeps_running && clock.least_elapsed_ms(placement.placed_at) < IN_PLACE_TIMEOUT_MS =>
-        {
+    match placement.health() {
+        Health::Ready if has_run_for(state, placement, min_healthy_ms, clock) => Readiness::Ready,
+        Health::Ready => Readiness::WarmingUp,
+        Health::Reconfiguring if clock.least_elapsed_ms(placement.placed_at) < IN_PLACE_TIMEOUT_MS => {
             Readiness::WarmingUp
         }
         _ => Readiness::Down,

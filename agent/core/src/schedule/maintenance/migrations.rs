@@ -4,14 +4,14 @@
 //! bandwidth limit also bounds the total.
 
 use super::drains::DrainWait;
-use crate::command::{Command, Downtime, InstancePhase};
+use crate::command::{Command, Downtime};
 use crate::manifest::LiveMode;
 use crate::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase, SINCE};
 use crate::replication::CopyState;
 use crate::schedule::Clock;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::standbys::moves_for_drain;
-use crate::state::{Placement, State};
+use crate::state::{Health, Placement, State};
 use crate::types::{Failover, Hypervisor, InstanceId, NodeId};
 
 /// The number of failed migrations after which a drain restarts the instance instead, unless it must be live.
@@ -28,12 +28,7 @@ const PREPARE_TIMEOUT_MS: u64 = 15 * 60_000;
 #[must_use]
 pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
     let Some(placement) = state.running_placement(id) else { return Some(BlockedReason::NotRunning) };
-    let is_running = match placement.phase {
-        InstancePhase::Running | InstancePhase::Unready => true,
-        // A guest that is paused for a full disk has a message.
-        InstancePhase::Paused => placement.message.is_empty(),
-        _ => false,
-    };
+    let is_running = matches!(state.health(id), Some(Health::Ready | Health::Unready | Health::Paused));
     Some(match placement.mobility {
         _ if placement.constraints.hypervisor != Hypervisor::Qemu => {
             BlockedReason::Hypervisor(placement.constraints.hypervisor)
@@ -41,7 +36,7 @@ pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
         _ if placement.constraints.host.is_some() => BlockedReason::Pinned,
         _ if state.level() < Some(SINCE) => BlockedReason::FeatureLevel,
         Some(Mobility::Blocked(blocker)) => BlockedReason::Runner(blocker),
-        _ if !is_running || !state.is_alive(placement.node) => BlockedReason::NotRunning,
+        _ if !is_running => BlockedReason::NotRunning,
         None => BlockedReason::Unexamined,
         _ if state.desired_spec(id).is_none_or(|spec| !placement.matches_spec(id, &spec)) => {
             BlockedReason::UpdatePending

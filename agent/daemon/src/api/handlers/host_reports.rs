@@ -7,6 +7,7 @@ use blixard_core::limits;
 use blixard_core::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::state::InstanceState;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -76,17 +77,26 @@ pub(crate) fn show_suspensions(reports: &HostReports, reply: &mut proto::StatusR
     }
 }
 
-/// Adds what their hosts have observed of the guests to the instances of a complete status.
-pub(crate) fn show_guests(reports: &HostReports, reply: &mut proto::StatusReply) {
+/// Adds what their hosts have observed of the guests to `instances`, and removes the notices that this outdates.
+pub(crate) fn show_guests<'a>(
+    reports: &HostReports,
+    instances: impl Iterator<Item = &'a mut proto::Instance>,
+    problems: &mut Vec<proto::Problem>,
+) {
     let guests: BTreeMap<_, _> = current(reports)
         .flat_map(|(_, report)| report.guests.iter().map(|guest| ((&*report.host, &*guest.instance), guest)))
         .collect();
-    for shown in &mut reply.instances {
+    for shown in instances {
         let Some(guest) = guests.get(&(&*shown.node, &*shown.name)).copied() else { continue };
         shown.has_display = guest.has_display;
-        if guest.continued_in == shown.generation && shown.state() == Some(blixard_proto::state::InstanceState::Running)
-        {
+        if guest.continued_in == shown.generation && shown.state() == Some(InstanceState::Running) {
             shown.since = shown.since.min(guest.started_at);
+        }
+        if guest.is_paused_for_backup && shown.state() == Some(InstanceState::Paused) {
+            "paused while a backup or snapshot copies its volumes".clone_into(&mut shown.reason);
+            // Its hint, a resume, would be refused.
+            let subject = Some(Subject::Instance(&shown.name).into());
+            problems.retain(|one| one.code != ProblemCode::LivenessPaused.as_str() || one.subject != subject);
         }
         shown.guest_addresses =
             guest.addresses.iter().filter(|address| !shown.addresses.contains(address)).cloned().collect();

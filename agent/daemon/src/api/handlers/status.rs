@@ -75,7 +75,7 @@ pub(crate) async fn status(
         page = next.map_err(|error| to_status(&error))?;
     }
     host_reports::show_suspensions(&reports.borrow(), &mut reply);
-    host_reports::show_guests(&reports.borrow(), &mut reply);
+    host_reports::show_guests(&reports.borrow(), reply.instances.iter_mut(), &mut reply.problem_details);
     let mut survival = check_survival(handle, survival).await?;
     if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
         survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());

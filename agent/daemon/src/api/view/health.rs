@@ -1,7 +1,6 @@
 //! The problems that an instance's state alone does not show: a crash loop, and a liveness check that is paused.
 
-use blixard_core::command::InstancePhase;
-use blixard_core::state::Instance;
+use blixard_core::state::{Health, Instance};
 use blixard_core::types::Exit;
 use blixard_core::unit::CrashLoop;
 use blixard_proto::api::{self as proto, Problem};
@@ -27,15 +26,16 @@ pub fn problem(shown: &proto::Instance, instance: &Instance, of_state: Option<Pr
             of_state.and_then(|known| problem(ProblemCode::InstanceCrashLoop, known.message, known.hint))
         }
         // systemd reports a runner that exits at once only as a failed start.
-        Some(InstanceState::Failed) if placement.phase == InstancePhase::Ended(Exit::NotStarted) => {
+        Some(InstanceState::Failed) if placement.health() == Health::Exited(Exit::NotStarted) => {
             of_state.map(|known| Problem { message: known.message + &cause, ..known })
         }
-        // A guest that is paused for lack of space has a message, and a problem of its own.
-        Some(InstanceState::Paused) if placement.unit.live.is_some() && placement.message.is_empty() => problem(
-            ProblemCode::LivenessPaused,
-            format!("{name} is paused, so its liveness check does not restart it"),
-            format!("run `blixard vm resume {name}`"),
-        ),
+        Some(InstanceState::Paused) if placement.unit.live.is_some() && placement.health() == Health::Paused => {
+            problem(
+                ProblemCode::LivenessPaused,
+                format!("{name} is paused, so its liveness check does not restart it"),
+                format!("run `blixard vm resume {name}`"),
+            )
+        }
         _ => of_state,
     }
 }

@@ -5,9 +5,9 @@ use std::num::NonZeroU32;
 use std::ops::Bound;
 
 use blixard_cluster::server;
-use blixard_core::command::{InstancePhase, RunnerPresence};
+use blixard_core::command::RunnerPresence;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm, may_run_elsewhere};
-use blixard_core::state::{CachedState, Instance, Owner, Placement, State, StopReason, Vm};
+use blixard_core::state::{CachedState, Health, Instance, Owner, Placement, State, StopReason, Vm};
 use blixard_core::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -59,6 +59,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(storage_problem(state, id, inner));
         page.problems.extend(share_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
+        explain_start(state, id, &mut shown);
         page.instances.push(shown);
         if !has_budget(page.instances.len()) {
             page.last = Some(id.clone());
@@ -102,6 +103,7 @@ pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto
         }
         migrations::show(state, relays, id, &mut instance);
         explain_drain(state, &mut drains, id, &mut instance);
+        explain_start(state, id, &mut instance);
         let placement = inner.placement.as_deref();
         let failover = failover::explained(state, id, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
         proto::Explained {
@@ -240,14 +242,14 @@ fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String
         return (InstanceState::Stopping, format!("{why}{}", storage.unwrap_or_default()));
     }
     let message = placement.message.clone();
-    match placement.phase {
-        InstancePhase::Running => (InstanceState::Running, String::new()),
-        InstancePhase::Starting => (InstanceState::Starting, message),
-        InstancePhase::Unready => (InstanceState::Unready, message),
-        InstancePhase::Paused if message.is_empty() => (InstanceState::Paused, "paused by a user".to_owned()),
-        InstancePhase::Paused => (InstanceState::Paused, message),
-        InstancePhase::Stopped => (InstanceState::Stopped, message),
-        InstancePhase::Ended(exit) => shown_exit(exit, message),
+    match placement.health() {
+        Health::Ready => (InstanceState::Running, String::new()),
+        Health::Starting | Health::Reconfiguring => (InstanceState::Starting, message),
+        Health::Unready => (InstanceState::Unready, message),
+        Health::Paused => (InstanceState::Paused, "paused by a user".to_owned()),
+        Health::WaitingForDisk => (InstanceState::Paused, message),
+        Health::Stopped => (InstanceState::Stopped, message),
+        Health::Exited(exit) => shown_exit(exit, message),
     }
 }
 
@@ -302,6 +304,15 @@ fn explain_drain(
         shown.reason = reason;
     }
     problem
+}
+
+/// Fills in the reason of a start that nothing delays.
+fn explain_start(state: &State, id: &InstanceId, shown: &mut proto::Instance) {
+    match state.health(id).filter(|_| shown.reason.is_empty()) {
+        Some(Health::Starting) => shown.reason.push_str("waiting for the guest to boot"),
+        Some(Health::Reconfiguring) => shown.reason.push_str("applying new settings without a restart"),
+        _ => {}
+    }
 }
 
 /// Returns a problem if an instance should be running but is not. A hint in its reason replaces the general hint.
@@ -397,7 +408,7 @@ fn share_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<Pro
 /// Returns a problem if an instance is running but disconnected from the network.
 fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<Problem> {
     let placement = inner.placement.as_ref()?;
-    let is_off = placement.phase == InstancePhase::Running && !placement.message.is_empty();
+    let is_off = placement.health() == Health::Ready && !placement.message.is_empty();
     is_off.then(|| {
         let host = state.name_of(placement.node);
         let ErrorText { message, hint } = ErrorText::parse(&placement.message);

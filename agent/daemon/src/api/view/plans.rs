@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::command::{Command, InstancePhase};
+use blixard_core::command::Command;
 use blixard_core::manifest::LiveMode;
 use blixard_core::predict::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
-use blixard_core::state::{Node, State};
+use blixard_core::state::{Health, Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep, down_vms, unknown_line};
 use tonic::Status;
@@ -501,9 +501,7 @@ fn is_listed(outcomes: &[(InstanceId, DrainOutcome)], id: &InstanceId) -> bool {
 }
 
 fn is_up(state: &State, id: &InstanceId) -> bool {
-    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());
-    placement
-        .is_some_and(|placed| placed.phase == InstancePhase::Running && !placed.stopping && state.is_alive(placed.node))
+    state.health(id) == Some(Health::Ready)
 }
 
 /// Returns the name of the host on which an instance is placed, or an empty string.

@@ -1,7 +1,7 @@
 //! The volume view for `blixard vm volumes`.
 
 use blixard_cluster::server;
-use blixard_core::command::{InstancePhase, MAX_SAVED_BYTES, VolumeDirectory};
+use blixard_core::command::{MAX_SAVED_BYTES, VolumeDirectory};
 use blixard_core::replication::Fate;
 use blixard_core::state::{Instance, State};
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
@@ -37,8 +37,7 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
 fn new_host(instance: &Instance, now: Timestamp) -> Option<NodeId> {
     let placement = instance.placement.as_ref()?;
     let is_recent = now.0.saturating_sub(placement.placed_at.0) < REPORT_DELAY_MS;
-    let has_started =
-        matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
+    let has_started = placement.health().has_started();
     let has_copy = instance.standby().is_some() || instance.incoming_copy().is_some();
     (is_recent && has_started && !has_copy && instance.volumes().exist).then_some(placement.node)
 }

@@ -15,8 +15,10 @@ use super::exported_disk::ExportedDisk;
 use crate::fence::wait_while_suspended;
 use crate::files::anonymous_file;
 use crate::hypervisor::drives::{self, Drive};
+use crate::hypervisor::holds::{Hold, Holds};
 use crate::hypervisor::nbd::{Allocation, Export};
 use crate::hypervisor::qmp::{Monitor, MonitorError, connect};
+use crate::run_dir::{RUN_DIR, RunDir};
 
 /// Prefix of the QEMU jobs and block nodes that a backup creates.
 const NAME_PREFIX: &str = "blixard-backup-";
@@ -175,8 +177,9 @@ impl Snapshot {
     /// Removes all of a backup's exports, jobs, block nodes and fd sets from QEMU.
     fn clear(&self) -> Result<(), SnapshotError> {
         // A suspended QEMU does not respond, and would keep the snapshot after it has resumed.
-        if let Some(instance) = self.directory.file_name().and_then(|name| name.to_str()?.parse().ok()) {
-            wait_while_suspended(&instance);
+        let instance = self.directory.file_name().and_then(|name| name.to_str()?.parse().ok());
+        if let Some(instance) = &instance {
+            wait_while_suspended(instance);
         }
         let mut monitor = self.monitor()?;
         // This fails if no server is running.
@@ -209,9 +212,11 @@ impl Snapshot {
                 monitor.execute("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
             }
         }
-        // QEMU pauses the guest if the overlay ran out of space.
-        if monitor.execute("query-status", &json!({}))?["status"] == "io-error" {
-            monitor.execute("cont", &json!({}))?;
+        // QEMU pauses the guest if the overlay ran out of space. If this fails, the disk watch service tries again.
+        if let Some(instance) = &instance
+            && monitor.execute("query-status", &json!({}))?["status"] == "io-error"
+        {
+            _ = Holds::of(&RunDir::new(RUN_DIR), instance).release(Hold::Disk, &mut monitor);
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 use std::num::NonZeroU16;
 
 use super::*;
+use crate::command::InstancePhase;
 use crate::command::{NodeInfo, Reply};
 use crate::manifest::{MigrationPolicy, VmSpec};
 use crate::migration::{Blocker, HostCpu, Report};

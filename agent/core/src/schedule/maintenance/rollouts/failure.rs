@@ -4,7 +4,7 @@ use super::{PLACEMENT_TIMEOUT_MS, Rollouts};
 use crate::command::InstancePhase;
 use crate::manifest::VmSpec;
 use crate::schedule::{Capacity, PlacementChange};
-use crate::state::{Instance, Placement, ReplicaPhase, RolloutPhase, UpdateStart};
+use crate::state::{Health, Instance, Placement, ReplicaPhase, RolloutPhase, UpdateStart};
 use crate::types::{InstanceId, Timestamp};
 
 /// An instance that exits this many times after its update fails the rollout.
@@ -113,11 +113,11 @@ impl Rollouts<'_> {
         let declared = [spec.start_timeout_seconds, spec.stop_timeout_seconds].into_iter().flatten();
         let ready_ms = READY_TIMEOUT_MS + declared.map(|seconds| u64::from(seconds.get()) * 1000).sum::<u64>();
         let message = &placement.message;
-        match placement.phase {
-            InstancePhase::Running | InstancePhase::Stopped => None,
-            InstancePhase::Paused if start.is_none() => None,
+        match placement.health() {
+            Health::Ready | Health::Stopped => None,
+            Health::Paused | Health::WaitingForDisk if start.is_none() => None,
             _ if placement.is_finished() => None,
-            InstancePhase::Unready => {
+            Health::Unready => {
                 let timeout_ms = match start {
                     Some(_) => UNREADY_TIMEOUT_MS,
                     None if is_on_probation => PROBATION_UNREADY_TIMEOUT_MS,
@@ -127,7 +127,7 @@ impl Rollouts<'_> {
                 let is_late = start.is_some() && elapsed_ms(placement.placed_at) >= ready_ms;
                 (is_late || elapsed_ms(placement.phase_since) >= timeout_ms).then(|| format!("is not ready: {message}"))
             }
-            InstancePhase::Starting | InstancePhase::Paused | InstancePhase::Ended(_) => {
+            Health::Starting | Health::Reconfiguring | Health::Paused | Health::WaitingForDisk | Health::Exited(_) => {
                 let since = if start.is_some() { placement.placed_at } else { placement.phase_since };
                 let colon = if message.is_empty() { "" } else { ": " };
                 (elapsed_ms(since) >= ready_ms)

@@ -1,6 +1,5 @@
 //! The problems of standbys and of moves. Writes that wait are reported by their host, which needs no quorum for that.
 
-use blixard_core::command::InstancePhase;
 use blixard_core::replication::{CopyState, Handover, Standby};
 use blixard_core::schedule::UnfitReason;
 use blixard_core::types::{Failover, InstanceId, Timestamp};
@@ -105,8 +104,7 @@ impl Copies<'_> {
     /// Describes a running instance that gets no standby, because its host has not reported any volumes.
     fn unreported(&self) -> Option<Problem> {
         let Self { state, id, primary, .. } = *self;
-        let phase = self.instance.placement.as_ref()?.phase;
-        let has_started = matches!(phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
+        let has_started = self.instance.placement.as_ref()?.health().has_started();
         (has_started && state.is_alive(primary)).then(|| {
             self.new_problem(
                 ProblemCode::StandbyMissing,
