@@ -8,7 +8,7 @@ const TIMEOUT_MS = 10_000;
 const LATE = `input that did not arrive within ${TIMEOUT_MS / 1000} s was dropped`;
 
 /**
- * Returns a function that sends input, and a promise that rejects at the first failure. Nothing is sent after a failure,
+ * Returns functions that send and end the input, and a promise that rejects at the first failure. Nothing is sent after a failure,
  * because input with a gap could form a different command.
  * @param {Response} output the response that has opened the console
  */
@@ -40,5 +40,12 @@ export function consoleInput(output) {
     if (isIdle) flush().catch((error) => reject(error.name === "TimeoutError" ? new AgentError(0, LATE) : error));
   }
 
-  return { send, failure };
+  /** @param {string} reason */
+  function fail(reason) {
+    isIdle = false;
+    waiting.length = 0;
+    reject(new AgentError(0, reason));
+  }
+
+  return { send, fail, failure };
 }

@@ -3,6 +3,7 @@
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { chunks, explain, openStream } from "./agent.js";
 import { html, Panel } from "./components.js";
+import { cluster } from "./cluster.js";
 import { consoleInput } from "./console-input.js";
 
 /** @param {{instance: string}} props */
@@ -23,7 +24,12 @@ export function Console({ instance }) {
     const attach = async () => {
       const response = await openStream(`instances/${instance}/console`, end.signal);
       const input = consoleInput(response);
-      send = (keys) => input.send(new TextEncoder().encode(keys));
+      send = (keys) => {
+        // The guest would read the input whenever it resumes.
+        const state = cluster.instances.get(instance)?.state;
+        if (state === "paused" || state === "suspended") input.fail(`the guest is ${state}`);
+        else input.send(new TextEncoder().encode(keys));
+      };
       setRemark("Keyboard input is sent to the guest. Press Shift-Tab to leave.");
       await Promise.race([show(response, terminal), input.failure]);
       return "The console closed because the VM stopped.";

@@ -334,6 +334,14 @@ with subtest("input that is stuck in the network closes the console, and the age
     expect(screen).to_contain_text("72x")
     expect(screen).not_to_contain_text("echo late")
 
+with subtest("input to a paused guest closes the console instead of waiting for the resume"):
+    alpha.succeed("blixard vm pause web-0")
+    expect(operator.get_by_text("paused by a user").first).to_be_visible()
+    operator.keyboard.type("#")
+    expect(region(operator, "Console")).to_contain_text("closed: the guest is paused")
+    alpha.succeed("blixard vm resume web-0")
+    wait_for_state(alpha, "web-0", "running")
+
 with subtest("a removed user is signed out"):
     alpha.succeed("blixard user rm oncall")
     expect(operator.get_by_label("Password")).to_be_visible()
