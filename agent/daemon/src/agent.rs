@@ -13,7 +13,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{Clock, SecretError, Secrets};
 use blixard_cluster::server::{self, Handle, LoopExit, NodeError};
@@ -37,7 +37,7 @@ use tokio::sync::{mpsc, watch};
 use crate::api::{self, ApiError, Stage};
 use crate::config::{Config, ConfigError};
 use crate::enrollment::EnrollmentError;
-use crate::notifications::Notifier;
+use crate::notifications::{Notifier, agent_failure};
 use crate::reconciler::manifest_offer::OfferTrigger;
 use crate::telemetry::traces;
 use crate::{reconciler, telemetry, web};
@@ -216,20 +216,22 @@ where
         Ok(control) => control,
         Err(error) => return log_fatal(&AgentError::Signals(error)),
     };
-    let run_dir = config.node.run_dir.clone();
-    let raft_dir = config.raft_dir();
     let traced = config
         .traces
         .as_ref()
         .map_or(Ok(()), |to| traces::start(to.endpoint.as_str(), "blixard-agent", config.name().as_str()));
     let warn = |error| tracing::warn!(error = blixard_sys::error_chain(&error), "cannot export traces");
     traced.unwrap_or_else(warn);
-    let served = serve(config, options, connect, &mut control).await;
+    let started = Instant::now();
+    let served = serve(config.clone(), options, connect, &mut control).await;
+    if started.elapsed() >= agent_failure::RECOVERY_TIME {
+        agent_failure::forget(&config);
+    }
     traces::flush().await.unwrap_or_else(warn);
     let Err(error) = served else { return ExitCode::SUCCESS };
     let status = log_fatal(&error);
     if error.is_disk_error() {
-        degraded::run(&run_dir, &raft_dir, blixard_sys::error_chain(&error), &mut control).await;
+        degraded::run(&config, &error, &mut control).await;
     }
     status
 }

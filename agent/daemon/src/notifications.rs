@@ -32,6 +32,7 @@ use crate::api::middleware::audit;
 use crate::config::Config;
 use crate::config::notifications::{HEARTBEAT, Notifications};
 
+pub(crate) mod agent_failure;
 mod alerts;
 mod crashes;
 mod delivery;

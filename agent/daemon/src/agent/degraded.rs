@@ -7,6 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use blixard_cluster::server::NodeError;
 use blixard_host::run_dir::RunDir;
 use blixard_host::{disk_watch, inventory};
 use blixard_sys::ErrorText;
@@ -14,8 +15,10 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
 
-use super::{Control, notify, wait_for_stop, watchdog};
+use super::{AgentError, Control, notify, wait_for_stop, watchdog};
 use crate::api::{self, Stage};
+use crate::config::Config;
+use crate::notifications::agent_failure;
 
 /// How long the agent stays in degraded mode, unless it is stopped or space is freed.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,8 +30,11 @@ const GUEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// install a snapshot.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
-/// Serves `reason` until [`DEGRADED_TIMEOUT`] expires, the agent is stopped, or the full disk of `dir` has space again.
-pub async fn run(run_dir: &Path, dir: &Path, reason: String, control: &mut mpsc::Receiver<Control>) {
+/// Serves `error` until [`DEGRADED_TIMEOUT`] expires, the agent is stopped, or the full disk has space again.
+pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiver<Control>) {
+    let run_dir = &config.node.run_dir;
+    let dir = &config.raft_dir();
+    let reason = blixard_sys::error_chain(error);
     notify(&[NotifyState::Status(&reason)]);
     let _fed = watchdog::start();
     let (stage, stages) = watch::channel(Stage::Failed(reason.clone()));
@@ -61,10 +67,21 @@ pub async fn run(run_dir: &Path, dir: &Path, reason: String, control: &mut mpsc:
         }
         std::future::pending::<()>().await;
     };
+    let notifying = async {
+        // An operator has requested a removal.
+        if !matches!(error, AgentError::Node(NodeError::Removed { .. })) {
+            agent_failure::report(config, &reason).await;
+        }
+        std::future::pending::<()>().await;
+    };
     tokio::select! {
         () = wait_for_stop(control) => {}
         () = tokio::time::sleep(DEGRADED_TIMEOUT) => {}
-        () = wait_for_space(dir) => tracing::info!("disk space is available again; exiting for a restart"),
+        () = wait_for_space(dir) => {
+            tracing::info!("disk space is available again; exiting for a restart");
+            agent_failure::forget(config);
+        }
+        () = notifying => {}
         () = serving => {}
         () = naming_guests => {}
     }
