@@ -54,7 +54,10 @@ impl Crash {
         Some(Self {
             key: Key { code: "task-failed".into(), kind: "task".into(), name, ..Key::default() },
             message: format!("{title} has failed on {host}: {cause}"),
-            hint: format!("see `blixard task logs {id}`"),
+            hint: match exit {
+                Exit::NotStarted => format!("see `journalctl -u blixard -u blixard-task@{id}` on {host}"),
+                _ => format!("see `blixard task logs {id}`"),
+            },
             count: 1,
         })
     }
