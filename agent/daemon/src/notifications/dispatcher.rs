@@ -195,12 +195,13 @@ impl Dispatcher {
                     (queued, dropped) => backlog = format!(" ({queued} queued, {dropped} dropped)"),
                 }
             }
-            problems.push(Problem::new(
+            let problem = Problem::new(
                 ProblemCode::NotificationFailed,
                 Subject::Host(host),
                 format!("{host} cannot notify {name}{backlog}: {error}"),
                 "fix the target, and check it with `blixard notify test`; delivery is retried",
-            ));
+            );
+            problems.push(Problem { resource: name.to_owned(), ..problem });
         }
         problems
     }

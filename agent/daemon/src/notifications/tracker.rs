@@ -119,7 +119,11 @@ impl Tracker {
     fn resolve(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
         let reported = ledger.incidents.iter().flat_map(|incident| &incident.keys);
         // A new leader knows that a target still fails only after an attempt of its own.
-        let is_untried = |key: &Key| key.is(ProblemCode::NotificationFailed) && !ledger.queue.is_empty();
+        let is_untried = |key: &Key| {
+            let mut awaiting = ledger.queue.iter().flat_map(|queued| &queued.targets);
+            key.is(ProblemCode::NotificationFailed)
+                && awaiting.any(|target| *target == key.resource || key.resource.is_empty())
+        };
         let absent =
             reported.filter(|key| !seen.alerts.contains_key(*key) && !(seen.is_uncertain)(key) && !is_untried(key));
         self.absent = absent.map(|key| (key.clone(), self.absent.get(key).copied().unwrap_or(seen.now))).collect();

@@ -54,8 +54,7 @@ impl Situation<'_> {
         }
         match self.instance(key) {
             Some(instance) => {
-                let needs_guest = key.is(Code::ThawFailed) || key.is(Code::LivenessSuppressed);
-                (needs_guest && instance.state() == Some(InstanceState::Paused))
+                instance.state() == Some(InstanceState::Paused)
                     || instance.is_down()
                     || self.is_unreachable(&instance.node)
                     || self.is_unreachable(&instance.volumes_host)
@@ -67,7 +66,10 @@ impl Situation<'_> {
     /// Returns whether the status has the problem under another key.
     fn has_changed(&self, key: &Key) -> bool {
         if CHANGING_SUBJECTS.iter().any(|code| key.is(*code)) {
-            return self.keys.iter().any(|other| other.code == key.code);
+            return self
+                .keys
+                .iter()
+                .any(|other| other.code == key.code && (other.resource == key.resource || key.resource.is_empty()));
         }
         let related = FAMILIES.into_iter().filter(|family| family.iter().any(|code| key.is(*code))).flatten();
         related.map(|code| code.as_str()).chain([key.code.as_str()]).any(|code| self.has_like(key, code))

@@ -302,7 +302,11 @@ fn a_problem_that_continues_under_another_key_is_not_resolved() {
 
 #[test]
 fn a_problem_is_not_resolved_while_the_state_of_its_vm_hides_it() {
-    for (code, state) in [(Code::SharedStorageUnavailable, "pending"), (Code::ThawFailed, "paused")] {
+    for (code, state) in [
+        (Code::SharedStorageUnavailable, "pending"),
+        (Code::ThawFailed, "paused"),
+        (Code::InstanceDisconnected, "paused"),
+    ] {
         let mut leader = Leader::new();
         assert_eq!(leader.messages(40, &[(code, WEB)]).len(), 1);
         leader.status.instances[0].state = state.to_owned();
@@ -383,4 +387,16 @@ fn a_resolution_names_the_problems_that_shared_the_message_but_no_consequence() 
     let [resolved] = leader.messages(40, &[NO_SPARE_HOST]).try_into().unwrap();
     let names: Vec<_> = resolved.related.iter().map(|item| item.key.name.as_str()).collect();
     assert_eq!((names, resolved.related_count), (vec!["beta"], 1));
+}
+
+#[test]
+fn each_failing_target_is_reported_and_resolved_by_itself() {
+    let mut leader = Leader::new();
+    let failed = Problem::new(Code::NotificationFailed, Subject::Host("alpha"), "", "");
+    for target in ["chat", "pager"] {
+        leader.reported.push(Problem { resource: target.to_owned(), ..failed.clone() });
+        assert_eq!(leader.titles(40, &[]), "notification-failed alpha");
+    }
+    leader.reported.remove(0);
+    assert_eq!(leader.titles(40, &[]), "resolved: notification-failed alpha");
 }
