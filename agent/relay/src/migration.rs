@@ -82,9 +82,11 @@ impl Migrator {
     pub fn run(mut self) {
         self.resume_unconfirmed();
         while let Some(order) = self.order() {
+            // Closing this ends the target's hypervisor. That must not be reported before the failure that has caused it.
+            let mut link = None;
             let result = match &order.step {
                 Step::Check => self.check(&order).map(|(_, guest)| Some(Report::Checked(guest.booted))),
-                Step::Send { .. } => self.send(&order).map(|()| None),
+                Step::Send { .. } => self.send(&order, &mut link).map(|()| None),
                 Step::Release => Ok(self.release(&order)),
                 Step::Receive { from, .. } => self.receive(&order, *from),
                 Step::Activate { .. } => Ok(self.activate(&order)),

@@ -33,7 +33,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A connection that the target has accepted.
-struct Link {
+pub(super) struct Link {
     channel: Channel,
     /// One moment on this host's clock and on the target's. The latter is early by the network's latency.
     clocks: (BootTime, BootTime),
@@ -43,7 +43,7 @@ struct Link {
 
 impl Migrator {
     /// Returns once the order has changed, or the migration has failed.
-    pub(super) fn send(&self, order: &Order) -> Result<(), Failure> {
+    pub(super) fn send(&self, order: &Order, link: &mut Option<Link>) -> Result<(), Failure> {
         // An earlier process may have confirmed the pause.
         if held_for(self.run_dir(), &self.instance).is_some() {
             return self.await_decision(order, None);
@@ -53,8 +53,8 @@ impl Migrator {
         if !self.has_order(order) {
             return Ok(());
         }
-        match self.transfer(order) {
-            Ok(Some(mut channel)) => self.await_decision(order, Some(&mut channel)),
+        match self.transfer(order, link) {
+            Ok(Some(channel)) => self.await_decision(order, Some(channel)),
             result => {
                 // The target has no confirmation, so this needs no quorum.
                 if let Err(error) = self.resume() {
@@ -81,17 +81,17 @@ impl Migrator {
     }
 
     /// Sends the guest and confirms its pause. Returns `None` if the order has changed before that.
-    fn transfer(&self, order: &Order) -> Result<Option<Channel>, Failure> {
+    fn transfer<'a>(&self, order: &Order, link: &'a mut Option<Link>) -> Result<Option<&'a mut Channel>, Failure> {
         let Step::Send { to, address, policy, bandwidth_mib } = &order.step else { return Ok(None) };
         let (pid, guest) = self.check(order)?;
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
-        let mut link = self.connect(order, *to, address, guest, &hardware)?;
+        let link = link.insert(self.connect(order, *to, address, guest, &hardware)?);
         let bandwidth_mib = bandwidth_mib.unwrap_or(self.settings().migration_bandwidth_mib);
         if !self.stream(order, &mut link.channel, pid, *policy, bandwidth_mib)? {
             return Ok(None);
         }
-        self.confirm_pause(order, &mut link, pid)?;
-        Ok(Some(link.channel))
+        self.confirm_pause(order, link, pid)?;
+        Ok(Some(&mut link.channel))
     }
 
     fn connect(

@@ -121,9 +121,10 @@ impl Pair {
     }
 
     /// Returns why the source has failed. Its guest must be running, and the target must not request the handover.
-    fn wait_for_failure(&self) -> String {
+    fn wait_for_failure(&mut self) -> String {
         let failure = self.source.wait_for_failure();
         assert_eq!((self.source.state(), self.source.is_held()), ("running", false));
+        self.source.order_step(Step::Release);
         let report = self.target.wait_for_report(|report| *report != Report::Ready);
         assert!(matches!(report, Report::Failed(_)), "{report:?}");
         failure
@@ -230,6 +231,8 @@ fn a_guest_that_does_not_converge_within_its_limits_is_cancelled() {
     pair.policy.max_pause_ms = NonZeroU16::new(30);
     pair.prepare_to_fail();
     pair.send();
+    pair.source.wait_for_failure();
+    assert_eq!(pair.target.guest.qemu.machine().migration, Some("active"), "its exit would be taken for the cause");
     assert_eq!(pair.wait_for_failure(), Failure::NotConverged(1).to_string());
     let machine = pair.source.guest.qemu.machine();
     assert_eq!(machine.migration, Some("cancelled"));
