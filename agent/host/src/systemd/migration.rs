@@ -69,6 +69,9 @@ impl<N: NixStore> Systemd<N> {
             _ = tokio::time::timeout(EXIT_TIMEOUT, self.services.terminate(&vm_unit(instance, vm.failover))).await;
         }
         self.power_off_vm(instance, Generation(u64::MAX)).await?;
-        self.stop_vm(instance).await
+        let stopped = self.stop_vm(instance).await;
+        // The guest has not exited. It may arrive here again, and the record would count as its last exit.
+        self.stopped.forget(instance);
+        stopped
     }
 }

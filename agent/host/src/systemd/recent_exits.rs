@@ -33,6 +33,10 @@ impl RecentExits {
         self.insert(instance, ExitRecord { generation, exit: Exit::Killed(SIGKILL) });
     }
 
+    pub fn forget(&self, instance: &InstanceId) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(instance);
+    }
+
     fn insert(&self, instance: &InstanceId, last: ExitRecord) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(instance.clone(), (Instant::now(), last));
     }

@@ -104,6 +104,7 @@ with subtest("a paused guest stays paused"):
     assert len(pulses.runs["cache-0"]) == runs
     alpha.succeed("blixard vm resume cache", timeout=MAX_WAIT)
     check_boots()
+    assert wait_for_state(alpha, "cache-0", "running")["lastExit"] is None, "a discarded hypervisor is no exit of the guest"
 
 with subtest("a guest with a replicated volume migrates to its standby once no job uses the volume"):
     primary, standby = wait_until_in_sync(hosts, "mail-0")
