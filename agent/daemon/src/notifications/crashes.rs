@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::command::TaskPhase;
 use blixard_core::state::{EventKind, Instance, InstanceEvent, State, Task};
-use blixard_core::types::{Exit, ExitCause, Failover, InstanceId, NodeName, RestartPolicy, TaskId};
+use blixard_core::types::{Exit, ExitCause, Failover, InstanceId, RestartPolicy, TaskId};
 use blixard_proto::api::{Problem, ProblemSubject};
 use blixard_proto::problem::Severity;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ pub use throttle::Throttle;
 
 /// Maximum number of failed tasks that are examined and remembered, which bounds the size of the ledger.
 const MAX_TASKS: usize = 1000;
-/// The number of events that are searched for the cause of a crash just before a stop.
+/// The number of events that are searched for the cause of a crash just before a stop or a move.
 const RECENT_EVENTS: u64 = 200;
 
 /// The crashes of one instance, or the failures of the tasks with one name. The texts describe the latest.
@@ -119,9 +119,9 @@ impl Restarts {
         // A stop erases the last exit. A failed update has a message of its own.
         if instance.placement.as_ref().is_none_or(|placement| placement.restarts == 0)
             && state.rollout(&id.vm).is_none_or(|rollout| rollout.reason.is_empty())
-            && let Some((host, exit)) = recent.get(id)
+            && let Some(event) = recent.get(&id.to_string())
         {
-            return Some(Self { counts, host: host.to_string(), last_exit: Some(*exit) });
+            return Some(Self { counts, host: event.host.clone(), last_exit: Some(event.exit) });
         }
         let placement = instance.placement.as_ref()?;
         // Only SIGKILL restarts such a VM. It leaves no record, because that would end the VM.
@@ -132,14 +132,21 @@ impl Restarts {
     }
 }
 
-/// The host and the cause of each instance's last restart among the newest events.
-type RecentRestarts = BTreeMap<InstanceId, (NodeName, Exit)>;
+struct RestartEvent {
+    number: u64,
+    host: String,
+    times: u32,
+    exit: Exit,
+}
+
+/// Each instance's last restart among the newest events.
+type RecentRestarts = BTreeMap<String, RestartEvent>;
 
 fn recent_restarts(state: &State) -> RecentRestarts {
     let events = state.events_after(state.newest_event().saturating_sub(RECENT_EVENTS));
-    let restarts = events.filter_map(|(_, event)| match event.what {
-        EventKind::Instance { instance, node, what: InstanceEvent::RestartedAfter { exit, .. } } => {
-            Some((instance, (node, exit)))
+    let restarts = events.filter_map(|(number, event)| match event.what {
+        EventKind::Instance { instance, node, what: InstanceEvent::RestartedAfter { times, exit } } => {
+            Some((instance.to_string(), RestartEvent { number, host: node.to_string(), times, exit }))
         }
         _ => None,
     });
@@ -151,6 +158,8 @@ fn recent_restarts(state: &State) -> RecentRestarts {
 pub struct Exits {
     /// The instances that have restarted.
     instances: BTreeMap<String, Option<Restarts>>,
+    /// The restarts of instances that have moved since, which resets their counts.
+    uncounted: RecentRestarts,
     /// The newest tasks that have failed, by id.
     tasks: BTreeMap<u64, Crash>,
 }
@@ -158,11 +167,13 @@ pub struct Exits {
 impl Exits {
     pub fn of(state: &State) -> Self {
         let restarted = state.instances().iter().filter(|(_, instance)| Counts::of(instance) != Counts::default());
-        let recent = recent_restarts(state);
-        let instances = restarted.map(|(id, instance)| (id.to_string(), Restarts::of(state, id, instance, &recent)));
+        let mut recent = recent_restarts(state);
+        let instances: BTreeMap<_, _> =
+            restarted.map(|(id, instance)| (id.to_string(), Restarts::of(state, id, instance, &recent))).collect();
+        recent.retain(|name, _| !instances.contains_key(name));
         let failed =
             state.tasks().iter().rev().filter_map(|(id, task)| Some((id.0, Crash::of_task(state, *id, task)?)));
-        Self { instances: instances.collect(), tasks: failed.take(MAX_TASKS).collect() }
+        Self { instances, uncounted: recent, tasks: failed.take(MAX_TASKS).collect() }
     }
 }
 
@@ -173,6 +184,8 @@ pub struct Crashes {
     /// Whether any exits have been recorded. Those from before the first time are history, and are not reported.
     is_tracking: bool,
     restarts: BTreeMap<String, Counts>,
+    /// The numbers of the events in [`Exits::uncounted`].
+    uncounted: BTreeSet<u64>,
     failed_tasks: BTreeSet<u64>,
     /// The crashes that no message has yet.
     pub pending: Vec<Crash>,
@@ -181,6 +194,13 @@ pub struct Crashes {
 impl Crashes {
     /// Adds the crashes that are new since the last call.
     pub fn record(&mut self, exits: &Exits) {
+        let seen = std::mem::replace(&mut self.uncounted, exits.uncounted.values().map(|event| event.number).collect());
+        for (name, event) in exits.uncounted.iter().filter(|(_, event)| !seen.contains(&event.number)) {
+            let known = self.restarts.get(name).map_or(0, |counts| counts.restarts);
+            if event.times > known && is_failure(event.exit) {
+                self.add(Crash::of_instance(name, &event.host, event.exit, event.times - known));
+            }
+        }
         self.restarts.retain(|name, _| exits.instances.contains_key(name));
         for (name, placed) in &exits.instances {
             let Some(restarts) = placed else { continue };
@@ -222,6 +242,11 @@ pub mod tests {
         Exits { instances: [("web-0".to_owned(), Some(placed))].into(), ..Exits::default() }
     }
 
+    fn moved_after(number: u64, times: u32) -> Exits {
+        let event = RestartEvent { number, host: "alpha".to_owned(), times, exit: Exit::Killed(11) };
+        Exits { uncounted: [("web-0".to_owned(), event)].into(), ..Exits::default() }
+    }
+
     #[test]
     fn only_a_new_restart_after_a_failure_is_a_crash() {
         let mut crashes = Crashes::default();
@@ -232,7 +257,9 @@ pub mod tests {
             ("started again", restarted("alpha", 3, ExitCause::KernelPanic), None),
             ("a reboot", restarted("alpha", 4, ExitCause::Reboot), None),
             ("a slow stop", restarted("alpha", 5, ExitCause::StopTimeout), None),
-            ("moved with a restart", Exits::default(), None),
+            ("moved with a restart", moved_after(7, 4), None),
+            ("crashed and moved between two looks", moved_after(9, 1), Some(1)),
+            ("the same event", moved_after(9, 1), None),
             ("on the new host", restarted("beta", 2, ExitCause::OutOfMemory), Some(2)),
             ("migrated live", restarted("alpha", 2, ExitCause::OutOfMemory), None),
             ("fenced", counted("alpha", Counts { restarts: 3, fence_kills: 1 }, ExitCause::OutOfMemory), None),
