@@ -27,6 +27,7 @@ export function HostView({ name }) {
     <div class="row"><h1>${name}</h1>${hostBadge(host)}<div class="row last">${buttons}</div></div>
     ${fault(error)}
     ${recovery(host)}
+    ${queuedReboot(name)}
     ${problemsOf("host", name)}
     <div class="columns">
       <div class="stack">
@@ -36,6 +37,15 @@ export function HostView({ name }) {
       </div>
       <div class="stack"><${Panel} title="Resources">${meters(host)}<//>${about(host)}${history}</div>
     </div>`;
+}
+
+/** @param {string} name */
+function queuedReboot(name) {
+  const reboots = cluster.status?.reboots;
+  if (!reboots?.left.includes(name) || reboots.now === name || reboots.halted) return null;
+  return html`<${Panel} title="Reboot queued">
+    This host will be drained and rebooted. To cancel that, run <code>blixard rollout end</code>.
+  <//>`;
 }
 
 /** @param {Host} host */
