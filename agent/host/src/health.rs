@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::command::InstancePhase;
 use blixard_core::reconcile::CheckTarget;
+use blixard_core::state::Health;
 use blixard_core::types::{CheckMethod, HealthCheck, InstanceId};
 use blixard_core::unit::{GuestAccess, Unready};
 use http_body_util::Empty;
@@ -115,17 +116,16 @@ impl HealthChecks {
 
     /// Sets the guests whose readiness is checked. A guest that the cluster considers ready stays ready until it fails
     /// several checks. A guest that was paused continues with the readiness that it had.
-    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, (CheckTarget, InstancePhase)>) {
+    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, (CheckTarget, Health)>) {
         let mut before = std::mem::take(&mut self.guests);
-        for (id, (target, phase)) in wanted {
+        for (id, (target, health)) in wanted {
             let known = before.remove(&id);
             let probe = match known.filter(|known| known.target.check == target.check && known.target.run == target.run)
             {
                 Some(known) if known.target == target => known,
                 Some(known) => self.spawn(&id, target, known.status.borrow().clone()),
                 None => {
-                    let phase = if phase == InstancePhase::Paused { self.phase_before_pause(&id) } else { phase };
-                    let unready = readiness::initial(&target.check, phase);
+                    let unready = readiness::initial(&target.check, self.last_phase(&id, health));
                     self.spawn(&id, target, unready)
                 }
             };
@@ -133,9 +133,16 @@ impl HealthChecks {
         }
     }
 
-    /// A guest without a record was paused by a released agent, and counts as ready.
-    fn phase_before_pause(&self, id: &InstanceId) -> InstancePhase {
-        run_dir::read(&(self.find)(id).readiness).ok().flatten().unwrap_or(InstancePhase::Running)
+    /// Returns the phase in which a guest last executed. One without a record was paused under a released agent.
+    fn last_phase(&self, id: &InstanceId, health: Health) -> InstancePhase {
+        let recorded = || run_dir::read(&(self.find)(id).readiness).ok().flatten();
+        match health {
+            Health::Ready => InstancePhase::Running,
+            Health::Unready => InstancePhase::Unready,
+            Health::Paused => recorded().unwrap_or(InstancePhase::Running),
+            Health::WaitingForDisk => recorded().unwrap_or(InstancePhase::Starting),
+            Health::Starting | Health::Reconfiguring | Health::Exited(_) | Health::Stopped => InstancePhase::Starting,
+        }
     }
 
     fn spawn(&self, id: &InstanceId, target: CheckTarget, unready: Option<Unready>) -> Probe<Option<Unready>> {
@@ -349,22 +356,22 @@ mod tests {
         let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();
         let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };
-        let wanted = |phase| BTreeMap::from([(id.clone(), (target.clone(), phase))]);
+        let wanted = |health| BTreeMap::from([(id.clone(), (target.clone(), health))]);
         let mut checks = HealthChecks::new(Arc::new(|_| GuestAccess::default()));
         let mut changes = checks.changes();
-        checks.set_targets(wanted(InstancePhase::Starting));
+        checks.set_targets(wanted(Health::Starting));
         assert!(!checks.unready()[&id].was_ready);
         changes.changed().await.unwrap();
         assert_eq!(checks.unready(), BTreeMap::new());
         checks.set_targets(BTreeMap::new());
         drop(listener);
-        checks.set_targets(wanted(InstancePhase::Running));
+        checks.set_targets(wanted(Health::Ready));
         assert_eq!(checks.unready(), BTreeMap::new(), "the agent has only started again");
         changes.changed().await.unwrap();
         let unready = checks.unready();
         assert!(unready[&id].was_ready && unready[&id].why.contains("is unreachable"), "{unready:?}");
         let timing = CheckTiming { failure_threshold: 9.try_into().ok(), ..target.timing };
-        checks.set_targets([(id.clone(), (CheckTarget { timing, ..target }, InstancePhase::Starting))].into());
+        checks.set_targets([(id.clone(), (CheckTarget { timing, ..target }, Health::Starting))].into());
         assert_eq!(checks.unready(), unready, "other options do not make the guest subject to its start timeout");
     }
 
@@ -375,18 +382,19 @@ mod tests {
         let check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();
         let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };
-        let agent = |phase| {
+        let agent = |health| {
             let access = GuestAccess { readiness: dir.path().join("readiness"), ..GuestAccess::default() };
             let mut checks = HealthChecks::new(Arc::new(move |_| access.clone()));
-            checks.set_targets([(id.clone(), (target.clone(), phase))].into());
+            checks.set_targets([(id.clone(), (target.clone(), health))].into());
             checks
         };
-        for phase in [InstancePhase::Running, InstancePhase::Unready, InstancePhase::Starting] {
-            assert_eq!(agent(phase).unready(), agent(InstancePhase::Paused).unready(), "{phase:?}");
+        assert!(!agent(Health::WaitingForDisk).unready()[&id].was_ready, "a released agent leaves no record");
+        for health in [Health::Ready, Health::Unready, Health::Starting] {
+            assert_eq!(agent(health).unready(), agent(Health::Paused).unready(), "{health:?}");
         }
-        let passing = agent(InstancePhase::Paused);
+        let passing = agent(Health::Paused);
         passing.changes().changed().await.unwrap();
-        assert_eq!(agent(InstancePhase::Paused).unready(), BTreeMap::new());
+        assert_eq!(agent(Health::Paused).unready(), BTreeMap::new());
     }
 
     #[tokio::test]

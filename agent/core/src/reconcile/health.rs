@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{placements_here, starts};
-use crate::command::InstancePhase;
-use crate::state::{Placement, State};
+use crate::state::{Health, Placement, State};
 use crate::types::{CheckTiming, HealthCheck, InstanceId, NodeId};
 use crate::unit::{CrashLoop, Observed, ObservedVm, UnitPhase};
 
@@ -17,19 +16,19 @@ pub struct CheckTarget {
     pub run: u32,
 }
 
-/// Returns the readiness checks of the guests that run here, each with the phase that the cluster knows.
+/// Returns the readiness checks of the guests that run here, each with the health that the cluster knows.
 #[must_use]
 pub fn readiness_checks(
     node: NodeId,
     state: &State,
     observed: &Observed,
-) -> BTreeMap<InstanceId, (CheckTarget, InstancePhase)> {
+) -> BTreeMap<InstanceId, (CheckTarget, Health)> {
     let check = |(id, placement, vm): (&InstanceId, &Placement, &ObservedVm)| {
         let is_unreported_run = vm.restarts > placement.restarts;
-        let phase = if is_unreported_run { InstancePhase::Starting } else { placement.phase };
+        let health = if is_unreported_run { Health::Starting } else { placement.health() };
         let check = placement.unit.ready.clone()?;
         let timing = placement.unit.checks.ready;
-        Some((id.clone(), (CheckTarget { check, timing, run: vm.restarts }, phase)))
+        Some((id.clone(), (CheckTarget { check, timing, run: vm.restarts }, health)))
     };
     running_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
 }

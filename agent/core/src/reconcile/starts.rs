@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{CheckTarget, KnownAttempts, health, placements_here, updates_live};
-use crate::command::{InstancePhase, MAX_MESSAGE_CHARS};
-use crate::state::{Placement, State};
+use crate::command::MAX_MESSAGE_CHARS;
+use crate::state::{Health, Placement, State};
 use crate::types::{Exit, HealthCheck, InstanceId, NodeId};
 use crate::unit::{CrashLoop, ExitRecord, Observed, ObservedVm, SLOW_START, UnitPhase, VmUnit};
 
@@ -25,13 +25,13 @@ pub(super) fn checks<'a>(
     node: NodeId,
     state: &'a State,
     observed: &'a Observed,
-) -> impl Iterator<Item = (InstanceId, (CheckTarget, InstancePhase))> {
+) -> impl Iterator<Item = (InstanceId, (CheckTarget, Health))> {
     let booting = placements_here(node, state).filter(|(id, placement)| is_booting(id, placement, observed));
     booting.filter_map(|(id, placement)| {
         let unit = &placement.unit;
         let timing = if unit.ready.is_some() { unit.checks.ready } else { unit.checks.live };
         let target = CheckTarget { check: boot_check(unit)?.clone(), timing, run: observed.vms.get(id)?.restarts };
-        Some((id.clone(), (target, InstancePhase::Starting)))
+        Some((id.clone(), (target, Health::Starting)))
     })
 }
 

@@ -4,6 +4,7 @@ use super::super::exits::tests::{cluster, events, observed};
 use super::super::{KnownAttempts, UnitChange, reconcile};
 use super::*;
 use crate::command::Command;
+use crate::command::InstancePhase;
 use crate::manifest::{VmDifference, VmSpec};
 use crate::state::tests::{Fixture, id, vm};
 use crate::types::{CheckTimings, Level};
@@ -66,7 +67,7 @@ fn a_new_agent_trusts_the_known_readiness_only_for_the_same_run() {
         let units = observed(&fixture, UnitPhase::Running, restarts, None);
         readiness_checks(HERE, &fixture.state, &units)[&id("web-0")].1
     };
-    assert_eq!([0, 1].map(known), [InstancePhase::Running, InstancePhase::Starting]);
+    assert_eq!([0, 1].map(known), [Health::Ready, Health::Starting]);
 }
 
 #[test]
