@@ -1144,6 +1144,9 @@ pub struct GuestReport {
     /// A backup or snapshot holds the guest, and no operator does.
     #[prost(bool, tag = "6")]
     pub is_paused_for_backup: bool,
+    /// The guest has started paused, and the relay is slow to resume it.
+    #[prost(bool, tag = "7")]
+    pub awaits_mirror: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Suspension {

@@ -16,8 +16,10 @@ use blixard_proto::api as proto;
 const CONFIRMATION_MS: u64 = 10_000;
 /// The least time between two searches, each of which reads a file for every guest.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// Every start of a replicated guest is held for a moment. Only a longer hold is reported.
+const USUAL_MIRROR_HOLD: Duration = Duration::from_secs(3);
 
-/// Returns a report for each guest on this host that a backup holds, or whose run began in an earlier generation.
+/// Returns a report for each guest on this host that is held, or whose run began in an earlier generation.
 pub fn find(handle: &Handle, run_dir: &RunDir) -> Vec<proto::GuestReport> {
     let placements = handle.read(|state, _| {
         state.placed_on(handle.node()).filter_map(|id| state.running_placement(id)).cloned().collect::<Vec<_>>()
@@ -29,6 +31,10 @@ fn examine(run_dir: &RunDir, placement: &Placement) -> Option<proto::GuestReport
     let VmUnit { instance, generation, .. } = &placement.unit;
     let report = proto::GuestReport { instance: instance.to_string(), ..<_>::default() };
     let holds = Holds::of(run_dir, instance);
+    let held_since = run_dir.vm_awaits_mirror(instance).metadata().and_then(|file| file.modified());
+    if held_since.is_ok_and(|since| since.elapsed().is_ok_and(|held| held > USUAL_MIRROR_HOLD)) {
+        return Some(proto::GuestReport { awaits_mirror: true, ..report });
+    }
     match placement.health() {
         Health::Paused if holds.has(Hold::Backup) && !holds.has(Hold::Operator) => {
             Some(proto::GuestReport { is_paused_for_backup: true, ..report })
@@ -44,7 +50,8 @@ fn examine(run_dir: &RunDir, placement: &Placement) -> Option<proto::GuestReport
 /// Waits until the result of [`find`] differs from `known`.
 pub async fn changed(handle: &Handle, run_dir: &RunDir, known: &[proto::GuestReport]) {
     let mut assignments = handle.assignments();
-    while assignments.changed().await.is_ok() {
+    // The end of a mirror's hold changes no assignment.
+    while known.iter().any(|guest| guest.awaits_mirror) || assignments.changed().await.is_ok() {
         if find(handle, run_dir) != known {
             return;
         }
@@ -58,9 +65,8 @@ pub fn report(runs: &[proto::GuestReport], guests: &mut Vec<proto::GuestReport>)
     for run in runs {
         match guests.iter_mut().find(|guest| guest.instance == run.instance) {
             Some(guest) => {
-                guest.continued_in = run.continued_in;
-                guest.started_at = run.started_at;
-                guest.is_paused_for_backup = run.is_paused_for_backup;
+                let addresses = std::mem::take(&mut guest.addresses);
+                *guest = proto::GuestReport { has_display: guest.has_display, addresses, ..run.clone() };
             }
             None => guests.push(run.clone()),
         }

@@ -96,6 +96,10 @@ pub enum UnitsError {
          host"
     )]
     HeldForBackup { instance: InstanceId },
+    #[error(
+        "cannot {action} {instance}: it is migrating, or its volumes are not mirrored yet\nhint: see `blixard status`"
+    )]
+    HeldByRelay { action: &'static str, instance: InstanceId },
     #[error("cannot resume {instance}: its writes to {image} still fail\nhint: see `blixard status`")]
     DiskError { instance: InstanceId, image: String },
     #[error(

@@ -43,6 +43,9 @@ impl<N: NixStore> Systemd<N> {
         self.services.bus.touch();
         match result {
             Ok(result) if result == "done" => {}
+            Ok(_) if holds.awaits_relay() => {
+                return Err(UnitsError::HeldByRelay { action, instance: instance.clone() });
+            }
             Ok(_) => return Err(UnitsError::Pause { action, instance: instance.clone(), unit }),
             Err(source) => return Err(UnitsError::Start { unit, source }),
         }

@@ -92,6 +92,10 @@ pub(crate) fn show_guests<'a>(
         if guest.continued_in == shown.generation && shown.state() == Some(InstanceState::Running) {
             shown.since = shown.since.min(guest.started_at);
         }
+        if guest.awaits_mirror && matches!(shown.state(), Some(InstanceState::Starting | InstanceState::Running)) {
+            shown.state = InstanceState::Starting.to_string();
+            "paused until blixard-relay.service mirrors its volumes".clone_into(&mut shown.reason);
+        }
         if guest.is_paused_for_backup && shown.state() == Some(InstanceState::Paused) {
             "paused while a backup or snapshot copies its volumes".clone_into(&mut shown.reason);
             // Its hint, a resume, would be refused.
@@ -229,6 +233,16 @@ mod tests {
             });
             assert_eq!(reporting, expected, "{is_complete:?}");
         }
+    }
+
+    #[test]
+    fn a_guest_that_waits_for_its_mirrors_is_not_running() {
+        let reports = watch::Sender::default();
+        let guests = vec![proto::GuestReport { awaits_mirror: true, ..<_>::default() }];
+        store(&reports, "beta".parse().unwrap(), proto::VolumeReport { guests, ..<_>::default() });
+        let mut shown = [proto::Instance { state: InstanceState::Running.to_string(), ..<_>::default() }];
+        show_guests(&reports.borrow(), shown.iter_mut(), &mut Vec::new());
+        assert!(shown[0].state() == Some(InstanceState::Starting) && shown[0].reason.contains("mirrors"), "{shown:?}");
     }
 
     #[test]
