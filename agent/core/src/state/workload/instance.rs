@@ -26,26 +26,41 @@ pub struct Instance {
 }
 
 /// The fields that most instances leave at their defaults.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+///
+/// They follow the generation and the placement in the instance's row, so their order must not change.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(in crate::state) struct InstanceExtras {
     /// The node of the last placement, if the instance had volumes. They remain there while it is stopped.
     pub volumes_on: Option<NodeId>,
     /// The node that a user chose for the next placement, used if it is still suitable.
     pub target_node: Option<NodeId>,
+    #[serde(serialize_with = "serialize_history", deserialize_with = "deserialize_history")]
     pub history: InstanceHistory,
+    #[serde(with = "format::since_3")]
     pub replica_phase: ReplicaPhase,
+    #[serde(with = "format::since_4")]
     pub crash_loop: Option<CrashLoopRecord>,
+    #[serde(with = "format::since_5")]
     pub addresses: Vec<AssignedAddresses>,
+    #[serde(with = "format::since_7")]
     pub last_exit: Option<Exit>,
+    #[serde(with = "format::since_7")]
     pub earlier_restarts: Option<EarlierRestarts>,
+    #[serde(with = "format::since_7")]
     pub standby: Option<Box<Standby>>,
-    /// The standby that `standby` replaces. Its copy is current, and that of `standby` is not.
-    pub previous_standby: Option<Box<Standby>>,
     /// The attempt whose sealed copy `volumes_on` has yet to install. The instance does not start before that.
+    #[serde(with = "format::since_7")]
     pub incoming_copy: Option<Attempt>,
+    #[serde(with = "format::since_7")]
     pub migrations: Option<Box<Migrations>>,
+    #[serde(with = "format::since_7")]
     pub scheduling: SchedulingRecord,
+    /// The standby that `standby` replaces. Its copy is current, and that of `standby` is not.
+    #[serde(with = "format::since_8")]
+    pub previous_standby: Option<Box<Standby>>,
+    #[serde(with = "format::since_8")]
     pub transit: Transit,
+    #[serde(with = "format::since_8")]
     pub fencing: FencingRecord,
 }
 
@@ -219,145 +234,26 @@ impl Instance {
     }
 }
 
-#[derive(Serialize)]
-struct InstanceRowRef<'a> {
-    generation: Generation,
-    placement: Option<&'a Placement>,
-    volumes_on: Option<NodeId>,
-    target_node: Option<NodeId>,
-    #[serde(with = "format::since_2")]
-    history: Option<InstanceHistory>,
-    #[serde(with = "format::since_3")]
-    replica_phase: ReplicaPhase,
-    #[serde(with = "format::since_4")]
-    crash_loop: Option<CrashLoopRecord>,
-    #[serde(with = "format::since_5")]
-    addresses: Vec<AssignedAddresses>,
-    #[serde(with = "format::since_7")]
-    last_exit: Option<Exit>,
-    #[serde(with = "format::since_7")]
-    earlier_restarts: Option<EarlierRestarts>,
-    #[serde(with = "format::since_7")]
-    standby: Option<Standby>,
-    #[serde(with = "format::since_7")]
-    incoming_copy: Option<Attempt>,
-    #[serde(with = "format::since_7")]
-    migrations: Option<Migrations>,
-    #[serde(with = "format::since_7")]
-    scheduling: SchedulingRecord,
-    #[serde(with = "format::since_8")]
-    previous_standby: Option<Standby>,
-    #[serde(with = "format::since_8")]
-    transit: Transit,
-    #[serde(with = "format::since_8")]
-    fencing: FencingRecord,
-}
-
 impl Serialize for Instance {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let history = self
-            .extras
-            .as_ref()
-            .map(|extras| &extras.history)
-            .filter(|history| **history != InstanceHistory::default());
-        let row = InstanceRowRef {
-            generation: self.generation,
-            placement: self.placement.as_deref(),
-            volumes_on: self.volumes_on(),
-            target_node: self.target_node(),
-            history: history.cloned(),
-            replica_phase: self.replica_phase(),
-            crash_loop: self.crash_loop().cloned(),
-            addresses: self.addresses().to_vec(),
-            last_exit: self.last_exit(),
-            earlier_restarts: self.extras.as_ref().and_then(|extras| extras.earlier_restarts),
-            standby: self.standby().copied(),
-            incoming_copy: self.incoming_copy(),
-            migrations: self.migrations().cloned(),
-            scheduling: self.scheduling(),
-            previous_standby: self.previous_standby().copied(),
-            transit: self.transit(),
-            fencing: self.fencing(),
-        };
-        row.serialize(serializer)
+        let defaults = InstanceExtras::default();
+        (self.generation, &self.placement, self.extras.as_deref().unwrap_or(&defaults)).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Instance {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        struct InstanceRow {
-            generation: Generation,
-            placement: Option<Box<Placement>>,
-            volumes_on: Option<NodeId>,
-            target_node: Option<NodeId>,
-            #[serde(with = "format::since_2")]
-            history: Option<InstanceHistory>,
-            #[serde(with = "format::since_3")]
-            replica_phase: ReplicaPhase,
-            #[serde(with = "format::since_4")]
-            crash_loop: Option<CrashLoopRecord>,
-            #[serde(with = "format::since_5")]
-            addresses: Vec<AssignedAddresses>,
-            #[serde(with = "format::since_7")]
-            last_exit: Option<Exit>,
-            #[serde(with = "format::since_7")]
-            earlier_restarts: Option<EarlierRestarts>,
-            #[serde(with = "format::since_7")]
-            standby: Option<Box<Standby>>,
-            #[serde(with = "format::since_7")]
-            incoming_copy: Option<Attempt>,
-            #[serde(with = "format::since_7")]
-            migrations: Option<Box<Migrations>>,
-            #[serde(with = "format::since_7")]
-            scheduling: SchedulingRecord,
-            #[serde(with = "format::since_8")]
-            previous_standby: Option<Box<Standby>>,
-            #[serde(with = "format::since_8")]
-            transit: Transit,
-            #[serde(with = "format::since_8")]
-            fencing: FencingRecord,
-        }
-        let InstanceRow {
-            generation,
-            placement,
-            volumes_on,
-            target_node,
-            history,
-            replica_phase,
-            crash_loop,
-            addresses,
-            last_exit,
-            earlier_restarts,
-            standby,
-            incoming_copy,
-            migrations,
-            scheduling,
-            previous_standby,
-            transit,
-            fencing,
-        } = InstanceRow::deserialize(deserializer)?;
-        let mut instance = Self { generation, placement, extras: None };
-        let history = history.unwrap_or_default();
-        instance.update_extras(|extras| {
-            *extras = InstanceExtras {
-                volumes_on,
-                target_node,
-                history,
-                replica_phase,
-                crash_loop,
-                addresses,
-                last_exit,
-                earlier_restarts,
-                standby,
-                previous_standby,
-                incoming_copy,
-                migrations,
-                scheduling,
-                transit,
-                fencing,
-            }
-        });
-        Ok(instance)
+        let (generation, placement, extras): (_, _, InstanceExtras) = Deserialize::deserialize(deserializer)?;
+        Ok(Self { generation, placement, extras: (extras != InstanceExtras::default()).then(|| Box::new(extras)) })
     }
+}
+
+/// Encodes the history as an option, which is `None` if the history is empty.
+fn serialize_history<S: Serializer>(history: &InstanceHistory, serializer: S) -> Result<S::Ok, S::Error> {
+    format::since_2::serialize(&(*history != InstanceHistory::default()).then_some(history), serializer)
+}
+
+fn deserialize_history<'de, D: Deserializer<'de>>(deserializer: D) -> Result<InstanceHistory, D::Error> {
+    let history: Option<InstanceHistory> = format::since_2::deserialize(deserializer)?;
+    Ok(history.unwrap_or_default())
 }
