@@ -20,7 +20,7 @@ mod standbys;
 mod tasks;
 
 use migrations::Migrations;
-use queue::{PlacementQueue, QueueOrder};
+use queue::QueueOrder;
 use rules::Rules;
 use standbys::Standbys;
 use tasks::TaskQueues;
@@ -35,7 +35,8 @@ pub(super) struct Indexes {
     migrations: Migrations,
     /// The placed instances that need updating or moving.
     outdated: BTreeSet<InstanceId>,
-    unplaced: PlacementQueue,
+    /// The unplaced instances that should run.
+    unplaced: SortedIndex<InstanceId, QueueOrder>,
     /// The strategy by which `unplaced` is sorted.
     strategy: Strategy,
     /// The provisionally placed instances.
@@ -63,6 +64,39 @@ pub(super) struct Indexes {
     fenced: BTreeSet<NodeId>,
     /// The VMs with an active rollout.
     active_rollouts: BTreeSet<VmName>,
+}
+
+/// A map that is also sorted by value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct SortedIndex<K, V> {
+    by_key: BTreeMap<K, V>,
+    sorted: BTreeSet<(V, K)>,
+}
+
+impl<K, V> Default for SortedIndex<K, V> {
+    fn default() -> Self {
+        Self { by_key: BTreeMap::new(), sorted: BTreeSet::new() }
+    }
+}
+
+impl<K: Ord + Clone, V: Ord + Clone> SortedIndex<K, V> {
+    /// Inserts an entry, or removes it.
+    fn set(&mut self, key: &K, value: Option<V>) {
+        if self.by_key.get(key) == value.as_ref() {
+            return;
+        }
+        if let Some((key, before)) = self.by_key.remove_entry(key) {
+            self.sorted.remove(&(before, key));
+        }
+        if let Some(value) = value {
+            self.by_key.insert(key.clone(), value.clone());
+            self.sorted.insert((value, key.clone()));
+        }
+    }
+
+    fn compact(self) -> Self {
+        Self { by_key: self.by_key.into_iter().collect(), sorted: self.sorted.into_iter().collect() }
+    }
 }
 
 /// The resources that each instance or task reserves on its node.
@@ -259,12 +293,13 @@ impl State {
         &'a self,
         after: Option<&'a (QueueOrder, InstanceId)>,
     ) -> impl Iterator<Item = (QueueOrder, &'a InstanceId)> {
-        self.index.unplaced.after(after)
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.index.unplaced.sorted.range((from, Bound::Unbounded)).map(|(order, id)| (*order, id))
     }
 
     /// Returns whether an instance is among the [`Self::unplaced_instances`].
     pub fn is_queued(&self, id: &InstanceId) -> bool {
-        self.index.unplaced.contains(id)
+        self.index.unplaced.by_key.contains_key(id)
     }
 
     /// Returns the disk limits in force. They protect other VMs, so they do not wait for the next placement.
@@ -290,7 +325,7 @@ impl State {
     /// Returns whether everything that should run is placed as declared and no rollout is active.
     pub fn is_settled(&self) -> bool {
         self.index.outdated.is_empty()
-            && self.index.unplaced.is_empty()
+            && self.index.unplaced.by_key.is_empty()
             && self.index.held.is_empty()
             && self.pending_tasks(None).next().is_none()
             && !self.has_active_rollout()
@@ -336,7 +371,7 @@ impl State {
         let mut affected = self.nodes_of(dirty);
         let strategy = self.settings().scheduling.strategy;
         let is_reordered = std::mem::replace(&mut self.index.strategy, strategy) != strategy;
-        let reordered = self.index.unplaced.after(None).take_while(|_| is_reordered).map(|(_, id)| id);
+        let reordered = self.index.unplaced.sorted.iter().take_while(|_| is_reordered).map(|(_, id)| id);
         let of_vms = dirty.vms.iter().chain(&dirty.rollouts).flat_map(|name| self.instances_of(name)).map(|(id, _)| id);
         let of_nodes = dirty.nodes.iter().flat_map(|node| self.placed_on(*node));
         let mut last = None;

@@ -1,12 +1,10 @@
 //! The order in which unplaced instances are placed.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use crate::manifest::{Strategy, VmSpec};
 use crate::state::Instance;
-use crate::types::{InstanceId, Level, Priority, Resources};
+use crate::types::{Level, Priority, Resources};
 
 /// The position of an instance in the queue. Earlier fields outweigh later ones, and the name breaks ties.
 ///
@@ -40,46 +38,5 @@ impl QueueOrder {
 
     pub const fn priority(self) -> Priority {
         self.priority.0
-    }
-}
-
-/// The unplaced instances that should run.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct PlacementQueue {
-    sorted: BTreeSet<(QueueOrder, InstanceId)>,
-    orders: BTreeMap<InstanceId, QueueOrder>,
-}
-
-impl PlacementQueue {
-    /// Inserts an instance, or removes it.
-    pub fn set(&mut self, id: &InstanceId, order: Option<QueueOrder>) {
-        if self.orders.get(id) == order.as_ref() {
-            return;
-        }
-        if let Some((id, before)) = self.orders.remove_entry(id) {
-            self.sorted.remove(&(before, id));
-        }
-        if let Some(order) = order {
-            self.orders.insert(id.clone(), order);
-            self.sorted.insert((order, id.clone()));
-        }
-    }
-
-    pub fn contains(&self, id: &InstanceId) -> bool {
-        self.orders.contains_key(id)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.orders.is_empty()
-    }
-
-    /// Returns the instances after the cursor `after`.
-    pub fn after(&self, after: Option<&(QueueOrder, InstanceId)>) -> impl Iterator<Item = (QueueOrder, &InstanceId)> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.sorted.range((from, Bound::Unbounded)).map(|(order, id)| (*order, id))
-    }
-
-    pub fn compact(self) -> Self {
-        Self { sorted: self.sorted.into_iter().collect(), orders: self.orders.into_iter().collect() }
     }
 }

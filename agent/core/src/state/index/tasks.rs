@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::set;
+use super::{SortedIndex, set};
 use crate::state::workload::tasks::{SINCE, is_in_future};
 use crate::state::{State, Task};
 use crate::types::{TaskId, TaskName, Timestamp};
@@ -12,13 +12,13 @@ use crate::types::{TaskId, TaskName, Timestamp};
 pub(super) struct TaskQueues {
     pending: BTreeSet<TaskId>,
     /// Tasks with a deadline: a delayed retry or a timeout.
-    deadlines: TaskTimeIndex,
+    deadlines: SortedIndex<TaskId, Timestamp>,
     /// The same tasks, by the time from which their deadline counts.
-    deadline_origins: TaskTimeIndex,
+    deadline_origins: SortedIndex<TaskId, Timestamp>,
     /// Tasks that are no longer active, by finish time.
-    finished: TaskTimeIndex,
+    finished: SortedIndex<TaskId, Timestamp>,
     /// The active tasks that have a name, by ID and by name.
-    names: (BTreeMap<TaskId, TaskName>, BTreeSet<(TaskName, TaskId)>),
+    names: SortedIndex<TaskId, TaskName>,
     /// The size of each task's command line and labels, and the total.
     bytes: (BTreeMap<TaskId, usize>, usize),
 }
@@ -33,17 +33,10 @@ impl TaskQueues {
             bytes.insert(id, task.bytes());
             *sum += task.bytes();
         }
-        let (by_id, by_name) = &mut self.names;
-        if let Some(name) = by_id.remove(&id) {
-            by_name.remove(&(name, id));
-        }
-        if let Some(name) = active.and_then(|task| task.spec.terms.name.as_ref()) {
-            by_id.insert(id, name.clone());
-            by_name.insert((name.clone(), id));
-        }
-        self.deadlines.set(id, task.and_then(Task::due_at));
-        self.deadline_origins.set(id, task.filter(|task| task.due_at().is_some()).map(Task::deadline_origin));
-        self.finished.set(id, task.filter(|task| !task.is_active()).map(|task| task.phase_since));
+        self.names.set(&id, active.and_then(|task| task.spec.terms.name.clone()));
+        self.deadlines.set(&id, task.and_then(Task::due_at));
+        self.deadline_origins.set(&id, task.filter(|task| task.due_at().is_some()).map(Task::deadline_origin));
+        self.finished.set(&id, task.filter(|task| !task.is_active()).map(|task| task.phase_since));
     }
 
     /// Rebuilds the trees in bulk to save memory.
@@ -53,41 +46,20 @@ impl TaskQueues {
             deadlines: self.deadlines.compact(),
             deadline_origins: self.deadline_origins.compact(),
             finished: self.finished.compact(),
-            names: (self.names.0.into_iter().collect(), self.names.1.into_iter().collect()),
+            names: self.names.compact(),
             bytes: (self.bytes.0.into_iter().collect(), self.bytes.1),
         }
     }
 }
 
-/// Tasks ordered by a timestamp.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct TaskTimeIndex {
-    times: BTreeMap<TaskId, Timestamp>,
-    tasks: BTreeSet<(Timestamp, TaskId)>,
-}
-
-impl TaskTimeIndex {
-    fn set(&mut self, id: TaskId, at: Option<Timestamp>) {
-        if let Some(before) = self.times.remove(&id) {
-            self.tasks.remove(&(before, id));
-        }
-        if let Some(at) = at {
-            self.times.insert(id, at);
-            self.tasks.insert((at, id));
-        }
-    }
-
+impl SortedIndex<TaskId, Timestamp> {
     fn until(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
-        self.tasks.range(..=(now, TaskId(u64::MAX))).map(|(_, id)| *id)
+        self.sorted.range(..=(now, TaskId(u64::MAX))).map(|(_, id)| *id)
     }
 
     /// Returns the tasks whose time is in the future by more than the tolerated clock skew.
     fn in_future(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
-        self.tasks.iter().rev().take_while(move |(at, _)| is_in_future(*at, now)).map(|(_, id)| *id)
-    }
-
-    fn compact(self) -> Self {
-        Self { times: self.times.into_iter().collect(), tasks: self.tasks.into_iter().collect() }
+        self.sorted.iter().rev().take_while(move |(at, _)| is_in_future(*at, now)).map(|(_, id)| *id)
     }
 }
 
@@ -100,7 +72,8 @@ impl State {
 
     /// Returns the active tasks called `name`, oldest first, as of the previous entry.
     pub fn active_tasks_named(&self, name: &TaskName) -> impl Iterator<Item = (TaskId, &Task)> + use<'_> {
-        let named = self.index.task_queues.names.1.range((name.clone(), TaskId(0))..=(name.clone(), TaskId(u64::MAX)));
+        let named =
+            self.index.task_queues.names.sorted.range((name.clone(), TaskId(0))..=(name.clone(), TaskId(u64::MAX)));
         named.filter_map(|(_, id)| Some((*id, self.tasks.get(id)?)))
     }
 
