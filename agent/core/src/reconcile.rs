@@ -117,7 +117,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
 
 /// Returns whether an instance is suspended and still placed here. A stop waits, so that its guest can shut down.
 fn may_resume(node: NodeId, state: &State, id: &InstanceId, observed: &Observed) -> bool {
-    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());
+    let placement = state.placement(id);
     observed.suspended.contains(id) && placement.is_some_and(|placement| placement.node == node)
 }
 
@@ -247,7 +247,7 @@ pub fn report(
     attempts: &KnownAttempts,
 ) -> (Vec<VmReport>, Vec<TaskReport>) {
     let reports_pauses = state.level() >= Some(PAUSE_REPORTS_SINCE);
-    let all = state.placed_on(node).filter_map(|id| Some((id, state.instances().get(id)?.placement.as_ref()?)));
+    let all = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?)));
     let vms = all.filter_map(|(id, placement)| {
         let vm = observed.vms.get(id);
         let name = id.to_string();
@@ -407,8 +407,7 @@ pub fn should_reboot(node: NodeId, state: &State, observed: &Observed) -> bool {
 }
 
 fn placement_here<'a>(node: NodeId, state: &'a State, id: &InstanceId) -> Option<&'a Placement> {
-    let placement = state.instances().get(id)?.placement.as_ref()?;
-    (placement.node == node && !placement.stopping).then_some(placement)
+    state.running_placement(id).filter(|placement| placement.node == node)
 }
 
 fn placements_here(node: NodeId, state: &State) -> impl Iterator<Item = (&InstanceId, &Placement)> {

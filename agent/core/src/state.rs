@@ -204,6 +204,13 @@ pub struct Node {
     pub last_suspension: Option<SuspensionId>,
 }
 
+impl Node {
+    /// Returns whether the node has registered a fence that can be armed.
+    pub fn has_fence(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| info.no_fence.is_none())
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeLiveness {
     pub alive: bool,
@@ -347,6 +354,11 @@ impl State {
     pub fn node_named(&self, name: &NodeName) -> Option<(NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.name == *name).map(|(id, node)| (*id, node))
     }
+
+    /// Returns what a node has registered.
+    pub fn node_info(&self, node: NodeId) -> Option<&NodeInfo> {
+        self.nodes.get(&node)?.info.as_ref()
+    }
     pub fn node_liveness(&self, node: NodeId) -> Option<NodeLiveness> {
         self.node_liveness.get(&node).copied()
     }
@@ -359,6 +371,11 @@ impl State {
     }
     pub fn instances(&self) -> &BTreeMap<InstanceId, Instance> {
         &self.instances
+    }
+
+    /// Returns the placement of an instance, even if it is stopping.
+    pub fn placement(&self, id: &InstanceId) -> Option<&Placement> {
+        self.instances.get(id)?.placement.as_deref()
     }
     pub fn tasks(&self) -> &BTreeMap<TaskId, Task> {
         &self.tasks

@@ -81,8 +81,7 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
     };
     for id in manifest.instances() {
         let spec = &manifest.vms[&id.vm];
-        let placement = state.instances().get(&id).and_then(|instance| instance.placement.as_ref());
-        let Some(placement) = placement else {
+        let Some(placement) = state.placement(&id) else {
             match state.desired_spec(&id) {
                 None if state.declaring_vm(&id).is_some() => {
                     if let Some(why) = change_while_stopped(state, manifest, &id) {
@@ -152,7 +151,7 @@ fn volume_declarations(
 /// Returns the current and the next runner of an instance whose host will attempt a live update.
 fn live_runners(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId) -> Option<(StorePath, StorePath)> {
     let spec = manifest.vms.get(&id.vm)?;
-    let placement = state.instances().get(id)?.placement.as_ref()?;
+    let placement = state.placement(id)?;
     let is_live = spec.update_policy.unwrap_or(manifest.cluster.update_policy) == UpdatePolicy::Live;
     let next = spec.runners.get(usize::from(id.replica))?;
     (is_live && is_active(placement) && keeps_addresses(state, manifest, id, spec))

@@ -17,7 +17,7 @@ fn order(node: NodeId, state: &State, id: &InstanceId) -> Option<Order> {
         (Phase::Checking, true) => Step::Check,
         (Phase::Copying, true) => Step::Send {
             to: migration.to,
-            address: state.nodes().get(&migration.to)?.info.as_ref()?.relay.clone()?,
+            address: state.node_info(migration.to)?.relay.clone()?,
             policy: migration.policy,
             bandwidth_mib: state.migration_request(id).and_then(|request| request.bandwidth_mib),
         },

@@ -28,8 +28,7 @@ pub(super) fn verdict(node: NodeId, state: &State, id: &InstanceId, observed: &O
         let is_expected = migration.is_some_and(|migration| is_receiver(node, migration));
         return if is_root && is_expected { Verdict::Keep } else { Verdict::Unaffected };
     };
-    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());
-    let own = placement.filter(|placement| placement.node == node);
+    let own = state.placement(id).filter(|placement| placement.node == node);
     match (migration.filter(|migration| migration.attempt == *attempt), own) {
         // The stop waits until the relay has resumed the guest.
         (Some(_), Some(placement)) if placement.stopping => Verdict::Unaffected,

@@ -68,7 +68,7 @@ impl State {
     fn is_host_expensive(&self, node: NodeId) -> bool {
         let mut decoded = BTreeSet::new();
         is_too_much(self.placed_on(node).map(|id| {
-            let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
+            let placement = self.placement(id);
             let copied = placement.map_or(0, |one| one.constraints.requires.len() + one.constraints.needs.len());
             copied * ENTRY_COST
                 + INSTANCE_COST

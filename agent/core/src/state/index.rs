@@ -510,7 +510,7 @@ impl Indexes {
     fn set_node(&mut self, id: NodeId, node: Option<&super::Node>) {
         set(&mut self.servers, &id, node.is_some_and(|node| node.raft.is_some()));
         let info = node.and_then(|node| node.info.as_ref());
-        set(&mut self.fenced, &id, info.is_some_and(|info| info.no_fence.is_none()));
+        set(&mut self.fenced, &id, node.is_some_and(super::Node::has_fence));
         self.unavailable_runners.retain(|_, nodes| !(nodes.remove(&id) && nodes.is_empty()));
         for runner in info.iter().flat_map(|info| &info.runners).flat_map(|inventory| &inventory.unavailable) {
             self.unavailable_runners.entry(runner.clone()).or_default().insert(id);

@@ -218,7 +218,7 @@ impl Run<'_> {
             }
             let boot = Hash::of(&self.future.index.to_be_bytes());
             self.future.register(node, |known, _| *known = boot);
-            if self.future.state.nodes()[&node].info.as_ref().is_some_and(|info| info.no_fence.is_none()) {
+            if self.future.state.nodes()[&node].has_fence() {
                 self.future.arm(node);
             }
             // If the limit is reached here, the next host finds that too.

@@ -21,7 +21,7 @@ pub(super) fn reports(state: &State, mobility: &BTreeMap<StorePath, Mobility>, n
 }
 
 fn unit_report(state: &State, mobility: &BTreeMap<StorePath, Mobility>, id: &InstanceId) -> Option<VmReport> {
-    let placement = state.instances().get(id)?.placement.as_deref()?;
+    let placement = state.placement(id)?;
     let lacks_runner = state.hosts_without(&placement.unit.runner).contains(&placement.node);
     let phase = match placement.phase {
         _ if placement.stopping => InstancePhase::Stopped,

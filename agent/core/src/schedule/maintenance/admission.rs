@@ -117,8 +117,7 @@ pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(
 
 /// Returns whether an instance could not start again, because its spec or its host has changed since it was placed.
 fn would_stay_down(state: &State, id: &InstanceId, is_restart: bool) -> bool {
-    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_deref());
-    let Some(placement) = placement else { return false };
+    let Some(placement) = state.placement(id) else { return false };
     let Some(spec) = state.desired_spec(id) else { return false };
     let capacity = Capacity::new(state);
     let fits_here = match capacity.change(state, id, placement, &spec) {

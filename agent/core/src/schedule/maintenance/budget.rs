@@ -147,7 +147,7 @@ impl<'a> Budget<'a> {
     /// Counts an instance as it will be after the failover of its node, before it is placed again.
     pub(crate) fn count_as_lost(&mut self, id: &InstanceId) {
         self.count_as_down(id);
-        let placement = self.state.instances().get(id).and_then(|instance| instance.placement.as_ref());
+        let placement = self.state.placement(id);
         if self.state.runs_everywhere(&id.vm)
             && placement.is_some_and(|placed| placed.unit.failover == Failover::Automatic)
         {

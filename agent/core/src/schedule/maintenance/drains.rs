@@ -52,7 +52,7 @@ pub(crate) fn next_eviction(
     clock: Clock,
 ) -> Option<Command> {
     let state = search.state;
-    let placed = state.placed_on(node).filter_map(|id| Some((id, state.instances().get(id)?.placement.as_deref()?)));
+    let placed = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?)));
     let mut placed: Vec<_> = placed.collect();
     // An instance that has just moved must be allowed to start before a VM of its `after` list stops.
     let is_about_to_start = |id| start_order::decide(state, id, clock).is_some();
@@ -215,7 +215,7 @@ impl<'a> DrainWaits<'a> {
     /// Returns why an instance cannot be evicted from its node now, or `None` if it can or need not be.
     pub fn of(&mut self, id: &InstanceId) -> Option<DrainWait> {
         let state = self.state;
-        let placement = state.instances().get(id)?.placement.as_deref()?;
+        let placement = state.placement(id)?;
         if placement.stopping || !state.is_evacuating(placement.node) || !state.is_alive(placement.node) {
             return None;
         }

@@ -52,12 +52,11 @@ pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
 /// Returns why an instance that could run on `node` cannot migrate there.
 #[must_use]
 pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
-    let info = |node| state.nodes().get(&node)?.info.as_ref();
     // A host registers its relay only from that level on.
-    if info(node).is_some_and(|info| info.relay.is_none()) {
+    if state.node_info(node).is_some_and(|info| info.relay.is_none()) {
         return Some(BlockedReason::FeatureLevel);
     }
-    let cpu = |node| info(node)?.cpu.as_ref();
+    let cpu = |node| state.node_info(node)?.cpu.as_ref();
     if cpu(placement.node).zip(cpu(node)).is_some_and(|(source, target)| source.vendor() != target.vendor()) {
         return Some(BlockedReason::CpuVendor(state.nodes().get(&node)?.name.clone()));
     }

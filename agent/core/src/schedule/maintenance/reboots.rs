@@ -122,8 +122,7 @@ fn is_up(state: &State, server: NodeId) -> bool {
 fn node_without_lease(state: &State) -> Option<NodeId> {
     state.alive_nodes().find(|node| {
         let member = &state.nodes()[node];
-        let has_fence = member.info.as_ref().is_some_and(|info| info.no_fence.is_none());
-        has_fence && member.booted_at.is_some() && member.lease.arming().is_none()
+        member.has_fence() && member.booted_at.is_some() && member.lease.arming().is_none()
     })
 }
 

@@ -60,8 +60,7 @@ fn first_to_stop<'a>(state: &State, vms: BTreeSet<&'a VmName>) -> BTreeSet<&'a V
 fn may_start(state: &State, shutdown: &Shutdown, since: Timestamp, clock: Clock) -> bool {
     let is_arming = |node| {
         let member = &state.nodes()[&node];
-        let has_fence = member.info.as_ref().is_some_and(|info| info.no_fence.is_none());
-        has_fence && matches!(member.lease.phase, EpochPhase::Rebooted(_) | EpochPhase::Fenced)
+        member.has_fence() && matches!(member.lease.phase, EpochPhase::Rebooted(_) | EpochPhase::Fenced)
     };
     let are_back = shutdown.hosts.is_empty() && !state.alive_nodes().any(is_arming);
     are_back || clock.elapsed_ms(since) >= BOOT_TIMEOUT_MS

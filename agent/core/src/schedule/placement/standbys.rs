@@ -79,8 +79,7 @@ pub(crate) fn is_ready(standby: &Standby) -> bool {
 
 /// Returns whether the drain of an instance's node takes its volumes along.
 pub(crate) fn moves_for_drain(state: &State, id: &InstanceId, spec: &VmSpec) -> bool {
-    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_deref());
-    placement.is_some_and(|placement| {
+    state.placement(id).is_some_and(|placement| {
         let is_requested = spec.volumes.move_on_drain || state.drain_moves_volumes(placement.node);
         is_requested && state.is_evacuating(placement.node) && !placement.stopping && spec.host.is_none()
     })
@@ -116,7 +115,7 @@ fn is_lost(state: &State, standby: &Standby, declared: &VmSpec, clock: Clock) ->
     let unreachable =
         state.node_liveness(standby.node).filter(|liveness| !liveness.alive).map(|liveness| liveness.since);
     let is_overdue = |since| clock.least_elapsed_ms(since) >= declared.volumes.standby_timeout_ms();
-    let labels = state.nodes().get(&standby.node).and_then(|member| member.info.as_ref());
+    let labels = state.node_info(standby.node);
     state.is_confirmed_dead(standby.node)
         || unreachable.into_iter().chain(standby.faulty_since).any(is_overdue)
         || labels.is_some_and(|info| unfit::check_labels(info, &declared.requires, &mut Err).is_err())

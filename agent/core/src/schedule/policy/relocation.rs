@@ -46,7 +46,7 @@ pub(crate) struct Loads {
 impl Loads {
     /// Returns the load of a node with `added` more, in thousandths of its CPUs.
     pub fn level(&self, state: &State, node: NodeId, added: u64) -> u64 {
-        let info = state.nodes().get(&node).and_then(|member| member.info.as_ref());
+        let info = state.node_info(node);
         let cpus = info.map_or(1, |info| info.max_vcpus.unwrap_or(info.resources.cpus).max(1));
         (self.nodes.get(&node).copied().unwrap_or_default() + added) / u64::from(cpus)
     }

@@ -22,9 +22,8 @@ pub(crate) const WINDOW_MS: u64 = 60 * 60 * 1000;
 pub(crate) fn awaits_other_hosts(state: &State, node: NodeId, clock: Clock) -> bool {
     let rebooted = state.rolling_reboot().and_then(|reboots| reboots.current);
     let is_returning = |(id, member): (&NodeId, &Node)| {
-        let has_fence = member.info.as_ref().is_some_and(|info| info.no_fence.is_none());
         let is_away = match member.availability {
-            Availability::Active => !state.is_alive(*id) || (has_fence && member.lease.arming().is_none()),
+            Availability::Active => !state.is_alive(*id) || (member.has_fence() && member.lease.arming().is_none()),
             // A node that still has instances has yet to shut down.
             Availability::Rebooting => Some(*id) != rebooted && state.is_empty(*id),
             Availability::Cordoned | Availability::Draining => false,
@@ -56,7 +55,7 @@ pub(crate) fn next_move(
     clock: Clock,
 ) -> Option<Command> {
     let state = search.state;
-    let placement = state.instances().get(id)?.placement.as_ref()?;
+    let placement = state.placement(id)?;
     let beside = state.replicas_on(placement.node, &id.vm);
     let improves =
         |node| has_booted_within(state, node, WINDOW_MS, clock) && state.replicas_on(node, &id.vm) + 1 < beside;

@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
 use crate::refusal::Refusal;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Cluster, State};
 use crate::types::{Hash, NodeId, RotationStep, SecretId};
 
@@ -104,7 +103,7 @@ impl State {
         node: NodeId,
         step: RotationStep,
     ) -> Result<Reply, Refusal> {
-        let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.nodes.get_mut(&node).ok_or(Refusal::NotAMember { node })?;
         if member.rotation_step < Some(step) {
             member.rotation_step = Some(step);
             self.dirty.nodes.insert(node);

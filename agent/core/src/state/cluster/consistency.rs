@@ -15,7 +15,6 @@ use crate::REPLACE_NODE_HINT;
 use crate::command::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::state::cluster::nodes::not_a_member;
 use crate::types::{Hash, NodeId};
 
 /// One round of comparing the servers' state hashes.
@@ -94,9 +93,7 @@ impl State {
     }
 
     pub(in crate::state) fn record_state_hash(&mut self, node: NodeId, at: u64, hash: Hash) -> Result<Reply, Refusal> {
-        if !self.nodes.contains_key(&node) {
-            return Err(not_a_member(node));
-        }
+        self.member(node)?;
         let Some(check) = self.consistency_check.as_mut().filter(|check| check.at == at) else {
             return Err(Refusal::StaleStateHash { index: at });
         };

@@ -3,7 +3,6 @@
 use crate::command::{Downtime, Reply};
 use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EpochPhase, NodeEvent, State, StopReason};
 use crate::types::{Availability, Failover, Hash, InstanceId, Level, NodeId, Timestamp};
@@ -28,7 +27,7 @@ impl State {
         availability: Availability,
         volumes: LocalVolumes,
     ) -> Result<Reply, Refusal> {
-        let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.nodes.get_mut(&node).ok_or(Refusal::NotAMember { node })?;
         if member.leaving {
             return Err(Refusal::AvailabilityOfLeavingNode { node: member.name.clone() });
         }
@@ -188,8 +187,7 @@ impl State {
         if self.desired_spec(id).is_none() {
             return Err(Refusal::RestartNotDesired { instance: id.clone() });
         }
-        let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
-        let Some(node) = placement.filter(|placement| !placement.stopping).map(|placement| placement.node) else {
+        let Some(node) = self.running_placement(id).map(|placement| placement.node) else {
             return Err(Refusal::RestartNotRunning { instance: id.clone() });
         };
         // The instance could not start again on an unschedulable node.
@@ -203,7 +201,7 @@ impl State {
 
     /// Refuses a node that is cordoned, draining or rebooting.
     pub(in crate::state) fn check_schedulable(&self, node: NodeId) -> Result<(), Refusal> {
-        match self.nodes.get(&node).ok_or_else(|| not_a_member(node))? {
+        match self.member(node)? {
             node if node.availability != Availability::Active => {
                 Err(Refusal::NodeUnschedulable { node: node.name.clone(), availability: node.availability })
             }

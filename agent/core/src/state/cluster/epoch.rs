@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{NewNode, Reply};
 use crate::refusal::Refusal;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::rows::Dirty;
 use crate::state::{ClusterEvent, EpochPhase, FailoverState, NodeEvent, NodeLiveness, State};
 use crate::types::{Address, ClusterEpoch, Generation, NodeId, NodeName, NodeRole, RaftId, Timestamp};
@@ -211,9 +210,7 @@ impl State {
 
     /// Records that a rejoined node runs only what is placed on it.
     pub(in crate::state) fn return_node(&mut self, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
-        if !self.nodes.contains_key(&node) {
-            return Err(not_a_member(node));
-        }
+        self.member(node)?;
         if self.absent().get(&node) == Some(&Absence::Away) {
             return Err(Refusal::NotRejoined { node: self.node_ref(node) });
         }

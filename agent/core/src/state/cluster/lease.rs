@@ -29,7 +29,6 @@ use serde::{Deserialize, Serialize};
 use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
 use crate::refusal::Refusal;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{
     AbortReason, Admission, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State,
@@ -163,7 +162,7 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let terms = self.settings().lease;
-        let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.nodes.get_mut(&node).ok_or(Refusal::NotAMember { node })?;
         let epoch = member.lease.epoch;
         if member.lease.is_armed_by(expected, nonce) {
             return Ok(Reply::Done);
@@ -187,7 +186,7 @@ impl State {
         if let FailoverState::Frozen { .. } = self.failover_state() {
             return Err(Refusal::FailoverFrozen);
         }
-        let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.nodes.get_mut(&node).ok_or(Refusal::NotAMember { node })?;
         if member.lease.epoch != epoch || member.lease.live_arming().is_none() {
             return Err(Refusal::StaleFence { node: member.name.clone(), epoch });
         }
@@ -209,7 +208,7 @@ impl State {
         volumes: LocalVolumes,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.member(node)?;
         if self.is_alive(node) {
             return Err(Refusal::NodeNotDead { node: self.node_ref(node) });
         }
@@ -274,8 +273,7 @@ impl State {
     /// not restart stays placed.
     fn release_placements(&mut self, node: NodeId, reason: LostReason, which: impl Fn(Failover) -> bool) {
         let is_released = |id: &&InstanceId| {
-            let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
-            placement.is_some_and(|placement| {
+            self.placement(id).is_some_and(|placement| {
                 which(placement.unit.failover) && (placement.stopping || !placement.is_finished())
             })
         };

@@ -71,7 +71,7 @@ impl State {
         info: &NodeInfo,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.member(node)?;
         self.check_level(&member.name, supported_level)?;
         let member = self.nodes.get_mut(&node).expect("the node was looked up above");
         let role = member.token_role.unwrap_or(role);
@@ -98,7 +98,7 @@ impl State {
         alive: bool,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let status = self.node_liveness.get_mut(&node).ok_or_else(|| not_a_member(node))?;
+        let status = self.node_liveness.get_mut(&node).ok_or(Refusal::NotAMember { node })?;
         if status.alive != alive {
             *status = NodeLiveness { alive, since: at };
             self.dirty.node_liveness.insert(node);
@@ -131,14 +131,14 @@ impl State {
         }
     }
 
+    pub(in crate::state) fn member(&self, node: NodeId) -> Result<&Node, Refusal> {
+        self.nodes.get(&node).ok_or(Refusal::NotAMember { node })
+    }
+
     pub(in crate::state) fn node_mut(&mut self, node: NodeId) -> Result<&mut Node, Refusal> {
         self.dirty.nodes.insert(node);
-        self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))
+        self.nodes.get_mut(&node).ok_or(Refusal::NotAMember { node })
     }
-}
-
-pub(in crate::state) fn not_a_member(node: NodeId) -> Refusal {
-    Refusal::NotAMember { node }
 }
 
 #[cfg(test)]

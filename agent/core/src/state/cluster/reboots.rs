@@ -18,7 +18,6 @@ use crate::format;
 use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::types::{Availability, Level, NodeId, Timestamp};
 
@@ -80,8 +79,8 @@ impl State {
         nodes: &BTreeSet<NodeId>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        if let Some(unknown) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(not_a_member(*unknown));
+        for node in nodes {
+            self.member(*node)?;
         }
         let resumes = self.rolling_reboot.is_some() && self.level() >= Some(RESUME_SINCE);
         let mut reboots = self.rolling_reboot.take().unwrap_or(RollingReboot { since: at, ..RollingReboot::default() });

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 
 use crate::command::Reply;
 use crate::refusal::{CopyRefusal, InstanceList, Refusal};
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{AbortReason, Instance, InstanceEvent, LostReason, NodeEvent, State};
 use crate::types::{Exit, InstanceId, Level, NodeId, Timestamp};
@@ -49,7 +48,7 @@ impl State {
         volumes: LocalVolumes,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.member(node)?;
         let name = member.name.clone();
         let leaving = self.nodes.iter().find(|(id, other)| other.leaving && **id != node).map(|(_, other)| other);
         // Removing a dead node is immediate, and another removal may be blocked until the dead node is gone.
@@ -118,7 +117,7 @@ impl State {
 
     /// Completes a removal. The leader has verified that the node is leaving, empty and no longer a voter.
     pub(in crate::state) fn forget_node(&mut self, node: NodeId) -> Result<Reply, Refusal> {
-        let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.member(node)?;
         if !member.leaving {
             return Err(Refusal::NodeNotLeaving { node: member.name.clone() });
         }

@@ -3,7 +3,6 @@
 use crate::command::Reply;
 use crate::manifest::MAX_SERVERS;
 use crate::refusal::Refusal;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Node, NodeEvent, State};
 use crate::types::{NodeId, NodeRole, RaftId};
 
@@ -63,7 +62,7 @@ impl State {
     }
 
     pub(in crate::state) fn add_server(&mut self, node: NodeId) -> Result<Reply, Refusal> {
-        let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.member(node)?;
         if member.raft.is_some() {
             return Err(Refusal::AlreadyServer { node: member.name.clone() });
         }

@@ -5,16 +5,13 @@ use std::collections::BTreeMap;
 use crate::command::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::state::cluster::nodes::not_a_member;
 use crate::types::NodeId;
 
 pub(in crate::state) type UpgradeProbes = BTreeMap<NodeId, String>;
 
 impl State {
     pub(in crate::state) fn record_upgrade_probe(&mut self, node: NodeId, message: &str) -> Result<Reply, Refusal> {
-        if !self.nodes.contains_key(&node) {
-            return Err(not_a_member(node));
-        }
+        self.member(node)?;
         self.upgrade_probes.insert(node, message.to_owned());
         self.dirty.upgrade_probes.insert(node);
         Ok(Reply::Done)

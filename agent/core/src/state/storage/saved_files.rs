@@ -18,8 +18,7 @@ impl State {
         id: &InstanceId,
         new: &SavedFiles,
     ) -> Result<Reply, Refusal> {
-        let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
-        if placement.is_none_or(|placement| placement.node != node) {
+        if self.placement(id).is_none_or(|placement| placement.node != node) {
             return Err(Refusal::SavedFilesFromOtherNode { instance: id.clone() });
         }
         if new.archive.len() > MAX_SAVED_BYTES {

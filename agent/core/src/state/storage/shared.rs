@@ -18,7 +18,7 @@ impl State {
 
     /// Returns the mount points at which `node` has another storage, each with the expected identity.
     pub fn foreign_storage(&self, node: NodeId) -> impl Iterator<Item = (&str, Hash)> {
-        let mounted = self.nodes.get(&node).and_then(|member| member.info.as_ref()).map(|info| &info.storage_ids);
+        let mounted = self.node_info(node).map(|info| &info.storage_ids);
         mounted.into_iter().flatten().filter_map(|(path, found)| {
             let expected = self.storage_ids().get(path).filter(|expected| *expected != found)?;
             Some((path.as_str(), *expected))
@@ -28,9 +28,9 @@ impl State {
     /// Records the storage on which an instance is placed, unless its mount point has an identity.
     pub(in crate::state) fn record_storage_of(&mut self, id: &InstanceId) {
         let mounted = || {
-            let placement = self.instances.get(id)?.placement.as_ref()?;
+            let placement = self.placement(id)?;
             let path = Need::mount_point(&placement.constraints.needs)?;
-            let found = self.nodes.get(&placement.node)?.info.as_ref()?.storage_ids.get(path)?;
+            let found = self.node_info(placement.node)?.storage_ids.get(path)?;
             (!self.storage_ids().contains_key(path)).then(|| (path.to_owned(), *found))
         };
         if let Some((path, found)) = mounted()
@@ -43,7 +43,7 @@ impl State {
 
     /// Like [`Self::record_storage_of`], for the instances that were placed before `node` registered its identities.
     pub(in crate::state) fn record_storage_of_node(&mut self, node: NodeId) {
-        let info = self.nodes.get(&node).and_then(|member| member.info.as_ref());
+        let info = self.node_info(node);
         if info.is_some_and(|info| info.storage_ids.keys().any(|path| !self.storage_ids().contains_key(path))) {
             for id in self.placed_on(node).cloned().collect::<Vec<_>>() {
                 self.record_storage_of(&id);

@@ -131,7 +131,7 @@ impl State {
 
     /// Returns whether the free resources of `node` cover `growth`, whether or not the node is reachable.
     pub fn has_room(&self, node: NodeId, growth: Resources) -> bool {
-        let info = self.nodes.get(&node).and_then(|member| member.info.as_ref());
+        let info = self.node_info(node);
         info.is_some_and(|info| growth.fits_in(info.resources.saturating_sub(self.used(node))))
     }
 

@@ -23,7 +23,6 @@ use crate::command::{Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::refusal::Refusal;
 use crate::replication::Fate;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Instance, Placement, State};
 use crate::types::{Generation, InstanceId, Level, NodeId};
 
@@ -233,9 +232,7 @@ impl State {
         node: NodeId,
         reported: &[VolumeDirectory],
     ) -> Result<Reply, Refusal> {
-        if !self.nodes.contains_key(&node) {
-            return Err(not_a_member(node));
-        }
+        self.member(node)?;
         if reported.len() > MAX_DIRECTORIES {
             return Err(Refusal::TooManyVolumeDirectories { max: MAX_DIRECTORIES });
         }

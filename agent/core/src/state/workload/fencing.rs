@@ -87,7 +87,7 @@ impl State {
         let has_resumed = outcome == SuspensionOutcome::Resumed;
         let seconds = suspension.duration().as_millis().div_ceil(1000).try_into().unwrap_or(u32::MAX);
         for id in &suspension.instances.frozen {
-            let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
+            let placement = self.placement(id);
             if has_resumed && placement.is_some_and(|placement| placement.node != node) {
                 // This was the second hypervisor of a live migration.
                 continue;

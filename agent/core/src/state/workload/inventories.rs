@@ -19,7 +19,7 @@ impl State {
     }
 
     pub fn runner_inventory(&self, node: NodeId) -> Option<&RunnerInventory> {
-        self.nodes.get(&node)?.info.as_ref()?.runners.as_deref()
+        self.node_info(node)?.runners.as_deref()
     }
 
     pub fn runner_presence(&self, node: NodeId, runner: &StorePath) -> RunnerPresence {

@@ -8,7 +8,6 @@ use crate::command::{ManifestOrigin, ManifestReply, Reply};
 use crate::format::{self, VALUES_SINCE};
 use crate::manifest::{AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, nodes};
 use crate::refusal::Refusal;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
 use crate::types::{Hash, NodeId, Timestamp, VmName};
 
@@ -206,8 +205,7 @@ impl State {
 
     fn offering_host(&self, from: &ManifestOrigin) -> Result<Option<NodeId>, Refusal> {
         match from {
-            ManifestOrigin::Host { node, .. } if !self.nodes.contains_key(node) => Err(not_a_member(*node)),
-            ManifestOrigin::Host { node, .. } => Ok(Some(*node)),
+            ManifestOrigin::Host { node, .. } => self.member(*node).map(|_| Some(*node)),
             ManifestOrigin::User(_) => Ok(None),
         }
     }

@@ -63,7 +63,7 @@ impl State {
 
     /// Returns the placement of an instance that is not stopping.
     pub fn running_placement(&self, id: &InstanceId) -> Option<&Placement> {
-        self.instances.get(id)?.placement.as_deref().filter(|placement| !placement.stopping)
+        self.placement(id).filter(|placement| !placement.stopping)
     }
 
     fn update_migrations(&mut self, id: &InstanceId, change: impl FnOnce(&mut Migrations)) {
@@ -79,7 +79,7 @@ impl State {
     }
 
     fn record_migration_event(&mut self, id: &InstanceId, what: MigrationEvent) {
-        if let Some(placement) = self.instances.get(id).and_then(|instance| instance.placement.as_ref()) {
+        if let Some(placement) = self.placement(id) {
             self.record_instance_event(id, placement.node, InstanceEvent::Migration(what));
         }
     }

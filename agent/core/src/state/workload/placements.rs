@@ -8,7 +8,6 @@ use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmRepo
 use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::refusal::{CopyRefusal, MigrationRefusal, Refusal};
 use crate::replication::Handover;
-use crate::state::cluster::nodes::not_a_member;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
 use crate::state::{
@@ -51,7 +50,7 @@ impl State {
         }
         let promotes = self.check_transfers(id, node, &spec)?;
         let failover = before.as_ref().map_or_else(|| self.failover(&spec), |before| before.unit.failover);
-        let epoch = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?.lease.epoch;
+        let epoch = self.member(node)?.lease.epoch;
         if failover == Failover::Automatic {
             self.check_armed(node, before.as_ref().map_or(epoch, |before| before.epoch))?;
         }
@@ -171,8 +170,7 @@ impl State {
         to: Option<NodeId>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
-        match placement {
+        match self.placement(id) {
             Some(placement) if placement.unit.generation == generation => {
                 let is_crash_looping = self.instances.get(id).is_some_and(Instance::should_move_for_crash_loop);
                 let node = placement.node;
@@ -239,9 +237,7 @@ impl State {
         tasks: &[TaskReport],
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        if !self.nodes.contains_key(&node) {
-            return Err(not_a_member(node));
-        }
+        self.member(node)?;
         for report in vms {
             self.report_vm(node, report, at);
         }
@@ -336,8 +332,7 @@ impl State {
 
     /// Marks an instance as stopping. One that has outlived its epoch is known to have stopped and is released at once.
     pub(in crate::state) fn begin_stop(&mut self, id: &InstanceId, reason: StopReason, at: Timestamp) {
-        let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
-        let Some(placement) = placement.filter(|placement| !placement.stopping) else { return };
+        let Some(placement) = self.running_placement(id) else { return };
         if self.has_outlived_its_epoch(placement) {
             return self.release_placement(id, InstanceEvent::Stopped);
         }
@@ -369,7 +364,7 @@ impl State {
 
     /// Refuses a node whose fence is not armed in `epoch`.
     pub(super) fn check_armed(&self, node: NodeId, epoch: NodeEpoch) -> Result<(), Refusal> {
-        let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.member(node)?;
         match member.lease.arming() {
             Some(_) if member.lease.epoch == epoch => Ok(()),
             Some(_) => Err(Refusal::NodeEpochMismatch {
@@ -383,7 +378,7 @@ impl State {
 
     /// Refuses a node that is unknown, unregistered, leaving or unreachable, or has less than `growth` free.
     pub(in crate::state) fn check_capacity(&self, node: NodeId, growth: Resources) -> Result<(), Refusal> {
-        let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
+        let member = self.member(node)?;
         let Some(info) = &member.info else { return Err(Refusal::NodeNotRegistered { node: member.name.clone() }) };
         if member.leaving {
             return Err(Refusal::NodeLeaving { node: member.name.clone() });

@@ -348,7 +348,7 @@ impl State {
         let Some(vm) = self.vm(&id.vm) else { return };
         let Some(rollout) = self.rollouts.get(&id.vm) else { return };
         let runner = rollout.target_of(&vm.spec, id.replica).runners.get(usize::from(id.replica));
-        let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
+        let placement = self.placement(id);
         let same_runner = placement.filter(|placement| Some(&placement.unit.runner) == runner);
         let prior_restarts = same_runner.map_or(0, |placement| placement.restarts);
         let start = UpdateStart { at, prior_restarts, was_placed: placement.is_some() };

@@ -97,7 +97,7 @@ impl State {
             return None;
         }
         let runner = spec.runners.get(usize::from(id.replica))?;
-        let own = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
+        let own = self.placement(id);
         if own.is_some_and(|placement| placement.unit.runner == *runner) {
             return None;
         }
@@ -110,14 +110,14 @@ impl State {
         };
         let mut others = index.users.get(&key).into_iter().flatten().chain(declaring).filter(|other| *other != id);
         let is_fenced = |other: &InstanceId| {
-            let placement = self.instances.get(other).and_then(|instance| instance.placement.as_ref());
-            placement.is_some_and(|placed| Some(placed.node) == lost && placed.unit.failover == Failover::Automatic)
+            self.placement(other)
+                .is_some_and(|placed| Some(placed.node) == lost && placed.unit.failover == Failover::Automatic)
         };
         others.find(|other| (self.may_run(other, runner) && !is_fenced(other)) || needs_it(other)).cloned()
     }
 
     fn may_run(&self, id: &InstanceId, runner: &StorePath) -> bool {
-        self.instances.get(id).and_then(|instance| instance.placement.as_ref()).is_some_and(|placement| {
+        self.placement(id).is_some_and(|placement| {
             let is_unrecorded =
                 self.level() < Some(REPLACED_RUNNERS_SINCE) && placement.phase == InstancePhase::Starting;
             placement.runners().any(|used| used == runner) || (is_unrecorded && self.is_previous(id, runner))
