@@ -26,10 +26,7 @@ impl State {
     }
 
     fn set_previous(&mut self, id: &InstanceId, previous: Option<Standby>) {
-        let Some(instance) = self.instances.get_mut(id) else { return };
-        if instance.update_extras(|extras| extras.previous_standby = previous.map(Box::new)) {
-            self.dirty.instances.insert(id.clone());
-        }
+        self.update_instance(id, |extras| extras.previous_standby = previous.map(Box::new));
     }
 
     /// Keeps the standby that is about to be replaced, if it protects the instance.

@@ -147,10 +147,7 @@ impl State {
     }
 
     pub(super) fn set_standby(&mut self, id: &InstanceId, standby: Option<Standby>) {
-        let Some(instance) = self.instances.get_mut(id) else { return };
-        if instance.update_extras(|extras| extras.standby = standby.map(Box::new)) {
-            self.dirty.instances.insert(id.clone());
-        }
+        self.update_instance(id, |extras| extras.standby = standby.map(Box::new));
     }
 
     pub(super) fn record_copy_event(&mut self, id: &InstanceId, node: NodeId, what: CopyEvent) {
@@ -369,9 +366,7 @@ impl State {
     }
 
     fn confirm_installation(&mut self, id: &InstanceId) {
-        let instance = self.instances.get_mut(id).expect("the caller has found the instance");
-        instance.update_extras(|extras| extras.incoming_copy = None);
-        self.dirty.instances.insert(id.clone());
+        self.update_instance(id, |extras| extras.incoming_copy = None);
         if self.standby(id).is_none() {
             self.release_superseded(id);
         }

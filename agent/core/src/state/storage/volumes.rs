@@ -166,18 +166,13 @@ impl State {
         self.clear_retained_volumes(id);
         let is_copied = |instance: &Instance| instance.standby().is_some() || instance.incoming_copy().is_some();
         let was_copied = self.instances.get(id).is_some_and(is_copied);
-        let abandoned = |instance: &mut Instance| {
-            instance.update_extras(|extras| {
-                extras.volumes_on = None;
-                extras.history.volumes = Volumes::default();
-                extras.standby = None;
-                extras.incoming_copy = None;
-                extras.previous_standby = None;
-            })
-        };
-        if self.instances.get_mut(id).is_some_and(abandoned) {
-            self.dirty.instances.insert(id.clone());
-        }
+        self.update_instance(id, |extras| {
+            extras.volumes_on = None;
+            extras.history.volumes = Volumes::default();
+            extras.standby = None;
+            extras.incoming_copy = None;
+            extras.previous_standby = None;
+        });
         if !self.tracks_volumes() {
             return;
         }

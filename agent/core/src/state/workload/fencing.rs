@@ -9,7 +9,7 @@ use crate::command::{InstancePhase, Reply};
 use crate::fence::{SUSPENSION_SINCE, Suspension, SuspensionOutcome};
 use crate::refusal::Refusal;
 use crate::state::{Instance, InstanceEvent, State};
-use crate::types::{Failover, InstanceId, NodeId, Timestamp};
+use crate::types::{Failover, NodeId, Timestamp};
 
 /// Interruptions count as consecutive if less than this time lies between them.
 const RECOVERY_MS: u64 = 10 * 60 * 1000;
@@ -67,7 +67,7 @@ impl State {
             let was_started = !placement.is_held && !matches!(placement.phase, InstancePhase::Ended(_));
             if placement.unit.failover == Failover::Automatic && was_started {
                 placement.restarts = placement.restarts.saturating_add(u32::from(!placement.stopping));
-                self.update_fencing(&id, |record| record.kill(at));
+                self.update_instance(&id, |extras| extras.fencing.kill(at));
             }
         }
     }
@@ -93,27 +93,20 @@ impl State {
                 continue;
             }
             self.record_instance_event(id, node, InstanceEvent::Suspended { seconds, outcome });
-            self.update_fencing(id, |record| {
-                record.suspensions = record.suspensions.saturating_add(1);
+            self.update_instance(id, |extras| {
+                extras.fencing.suspensions = extras.fencing.suspensions.saturating_add(1);
                 if has_resumed {
-                    record.interrupt(at);
+                    extras.fencing.interrupt(at);
                 }
             });
         }
         for id in &suspension.instances.killed {
             self.record_instance_event(id, node, InstanceEvent::NotSuspended);
             if has_resumed {
-                self.update_fencing(id, |record| record.kill(at));
+                self.update_instance(id, |extras| extras.fencing.kill(at));
             }
         }
         Ok(Reply::Done)
-    }
-
-    fn update_fencing(&mut self, id: &InstanceId, change: impl FnOnce(&mut FencingRecord)) {
-        if let Some(instance) = self.instances.get_mut(id) {
-            instance.update_extras(|extras| change(&mut extras.fencing));
-            self.dirty.instances.insert(id.clone());
-        }
     }
 }
 

@@ -67,15 +67,11 @@ impl State {
     }
 
     fn update_migrations(&mut self, id: &InstanceId, change: impl FnOnce(&mut Migrations)) {
-        let Some(instance) = self.instances.get_mut(id) else { return };
-        let is_changed = instance.update_extras(|extras| {
+        self.update_instance(id, |extras| {
             let mut record = extras.migrations.take().unwrap_or_default();
             change(&mut record);
             extras.migrations = Some(record).filter(|record| **record != Migrations::default());
         });
-        if is_changed {
-            self.dirty.instances.insert(id.clone());
-        }
     }
 
     fn record_migration_event(&mut self, id: &InstanceId, what: MigrationEvent) {

@@ -8,6 +8,7 @@ use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmRepo
 use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::refusal::{CopyRefusal, MigrationRefusal, Refusal};
 use crate::replication::Handover;
+use crate::state::workload::instance::InstanceExtras;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
 use crate::state::{
@@ -163,6 +164,13 @@ impl State {
             && self.replicas_on(node, &id.vm) > 0
     }
 
+    /// Updates the boxed fields of an instance, if it exists, and marks its row if any changed.
+    pub(in crate::state) fn update_instance(&mut self, id: &InstanceId, change: impl FnOnce(&mut InstanceExtras)) {
+        if self.instances.get_mut(id).is_some_and(|instance| instance.update_extras(change)) {
+            self.dirty.instances.insert(id.clone());
+        }
+    }
+
     pub(in crate::state) fn unplace(
         &mut self,
         id: &InstanceId,
@@ -225,8 +233,7 @@ impl State {
     pub(in crate::state) fn release_reservations_on(&mut self, node: NodeId) {
         let reserved = self.instances_in_transit().filter(|id| self.instances[*id].transit().to == Some(node));
         for id in reserved.cloned().collect::<Vec<_>>() {
-            self.instances.get_mut(&id).expect("it is indexed").update_extras(|extras| extras.transit.to = None);
-            self.dirty.instances.insert(id);
+            self.update_instance(&id, |extras| extras.transit.to = None);
         }
     }
 
@@ -317,15 +324,10 @@ impl State {
         let reason = if self.is_declared(id) { StopReason::Requested } else { StopReason::Undeclared };
         self.begin_stop(id, reason, at);
         // Clear the final exit, so that stopping and starting the VM runs it again.
-        let forgets = |instance: &mut Instance| {
-            instance.update_extras(|extras| {
-                extras.history.final_exit = None;
-                extras.transit = Transit::default();
-            })
-        };
-        if self.instances.get_mut(id).is_some_and(forgets) {
-            self.dirty.instances.insert(id.clone());
-        }
+        self.update_instance(id, |extras| {
+            extras.history.final_exit = None;
+            extras.transit = Transit::default();
+        });
         self.update_scheduling(id, |record| record.admission = Admission::New);
         self.drop_if_removed(id);
     }

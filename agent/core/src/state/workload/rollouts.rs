@@ -370,13 +370,7 @@ impl State {
     }
 
     fn set_replica_phase(&mut self, id: &InstanceId, replica_phase: ReplicaPhase) {
-        if self
-            .instances
-            .get_mut(id)
-            .is_some_and(|instance| instance.update_extras(|extras| extras.replica_phase = replica_phase))
-        {
-            self.dirty.instances.insert(id.clone());
-        }
+        self.update_instance(id, |extras| extras.replica_phase = replica_phase);
     }
 
     fn record_rollout_event(&mut self, vm: &VmName, what: RolloutEvent) {
