@@ -217,7 +217,7 @@ impl Pass {
             },
             Cursor::Provisional(after) => {
                 state.provisional_instances(after.as_ref()).next().map_or(Cursor::Moved, |id| {
-                    decisions.extend(stops.spread(search, id, clock));
+                    decisions.extend(stops.spread(search, id));
                     Cursor::Provisional(Some(id.clone()))
                 })
             }
@@ -232,7 +232,7 @@ impl Pass {
             Cursor::Unplaced(after) => self.place_next(slice, after.as_ref()),
             Cursor::Standbys(after) => {
                 state.unsettled_standbys(after.as_ref()).next().map_or(Cursor::Migrations(None), |id| {
-                    decisions.extend(stops.standby(search, id, clock));
+                    decisions.extend(stops.standby(search, id));
                     Cursor::Standbys(Some(id.clone()))
                 })
             }

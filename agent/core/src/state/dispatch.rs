@@ -80,7 +80,8 @@ impl State {
                 self.report_volumes(*node, directories).inspect(|_| self.adopt_newer_volumes(at))
             }
             Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
-            Command::ControlRollout { vm, back } => self.steer_rollout(vm, *back, at),
+            Command::ControlRollout { vm, back: true } => self.roll_back(vm, at),
+            Command::ControlRollout { vm, back: false } => self.resume_rollout(vm, at),
             Command::Restart { instance, .. } => self.restart(instance, at),
             Command::BeginReboots { nodes } => self.begin_reboots(nodes, at),
             Command::HaltReboots { why: reason } => self.halt_reboots(reason.as_deref()),

@@ -75,6 +75,12 @@ pub struct Departure {
     pub shortfall: Option<Shortfall>,
 }
 
+impl Departure {
+    fn new(instance: InstanceId, drained: NodeId, from: NodeId, outcome: DrainOutcome) -> Self {
+        Self { instance, drained, from, outcome, preempted_by: None, not_live: None, shortfall: None }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DrainOutcome {
     Migrates(NodeId),
@@ -320,15 +326,7 @@ impl Run<'_> {
             let outcome = self.outcome(node, &id, &before);
             let not_live = self.why_not_live(&id, before, &outcome);
             let shortfall = shortfalls.get(&id).filter(|shortfall| !shortfall.is_temporary).cloned();
-            departures.push(Departure {
-                instance: id,
-                drained: node,
-                from: node,
-                outcome,
-                preempted_by: None,
-                not_live,
-                shortfall,
-            });
+            departures.push(Departure { not_live, shortfall, ..Departure::new(id, node, node, outcome) });
         }
         for Preemption { victim, node: from, by } in &self.future.history.preemptions {
             let outcome = match state.running_placement(victim) {
@@ -336,15 +334,8 @@ impl Run<'_> {
                 None => outcome_without_node(state, victim),
             };
             if departures.iter().all(|known| known.instance != *victim) {
-                departures.push(Departure {
-                    instance: victim.clone(),
-                    drained: node,
-                    from: *from,
-                    outcome,
-                    preempted_by: Some(by.clone()),
-                    not_live: None,
-                    shortfall: None,
-                });
+                let departure = Departure::new(victim.clone(), node, *from, outcome);
+                departures.push(Departure { preempted_by: Some(by.clone()), ..departure });
             }
         }
         self.down.extend(departures.iter().filter(|one| one.outcome.is_down()).map(|one| one.instance.vm.clone()));
@@ -355,15 +346,8 @@ impl Run<'_> {
     fn record_stranded(&mut self, node: NodeId, arriving: Vec<(InstanceId, NodeId)>) {
         for (instance, from) in arriving.into_iter().filter(|(id, _)| self.future.state.is_queued(id)) {
             self.down.insert(instance.vm.clone());
-            self.departures.push(Departure {
-                outcome: outcome_without_node(&self.future.state, &instance),
-                instance,
-                drained: node,
-                from,
-                preempted_by: None,
-                not_live: None,
-                shortfall: None,
-            });
+            let outcome = outcome_without_node(&self.future.state, &instance);
+            self.departures.push(Departure::new(instance, node, from, outcome));
         }
     }
 

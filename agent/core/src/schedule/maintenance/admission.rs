@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::budget::Budget;
+use super::budget::{Budget, Shortfall};
 use crate::command::Command;
 use crate::refusal::Refusal;
 use crate::schedule::placement::neighbours::{Neighbours, Role, Tentative};
@@ -104,10 +104,8 @@ pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(
         return Err(Refusal::WouldStayDown { instance });
     }
     Budget::new(state, clock).check(&instance).map_err(|shortfall| {
-        let ready = shortfall.ready;
-        let min_available = shortfall.min_available;
-        let awaited = shortfall.awaited;
-        if shortfall.is_temporary {
+        let Shortfall { ready, min_available, awaited, is_temporary } = shortfall;
+        if is_temporary {
             Refusal::ReplicaWarmingUp { instance, awaited }
         } else {
             Refusal::BelowMinAvailable { instance, ready, min_available, awaited }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::budget::{Budget, Readiness, Shortfall, readiness};
 use crate::command::{Command, RolloutStep};
 use crate::manifest::VmSpec;
-use crate::schedule::{Capacity, Clock, PlacementChange, may_change};
+use crate::schedule::{Capacity, Clock, PlacementChange, may_change, stop_for};
 use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State, UpdateStart};
 use crate::types::{InstanceId, NodeId, VmName};
 
@@ -107,13 +107,7 @@ impl<'a> Rollouts<'a> {
             if state.is_withheld(id) {
                 let Some(placement) = placement.filter(|placement| !placement.stopping) else { continue };
                 match budget.check(id) {
-                    Ok(()) => {
-                        return Ok(Command::Unplace {
-                            instance: id.clone(),
-                            generation: placement.unit.generation,
-                            to: None,
-                        });
-                    }
+                    Ok(()) => return Ok(stop_for(state, id, placement, None)),
                     Err(shortfall) => remaining.stalled = Some(RolloutWait::Budget(id.clone(), shortfall)),
                 }
                 continue;

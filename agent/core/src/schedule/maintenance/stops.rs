@@ -87,19 +87,19 @@ impl<'a> Stops<'a> {
     }
 
     /// Returns the decision for a provisionally placed instance.
-    pub fn spread(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+    pub fn spread(&mut self, search: &mut Search<'_>, id: &InstanceId) -> Option<Command> {
         if self.spread.contains(&id.vm) || search.state.is_outdated(id) || search.state.is_migrating(id) {
             return None;
         }
         search.examined += search.state.scheduling_surcharge(&id.vm);
-        let decision = spread::next_move(search, &mut self.budget, id, clock)?;
+        let decision = spread::next_move(search, &mut self.budget, id, self.clock)?;
         self.spread.insert(id.vm.clone());
         Some(decision)
     }
 
     /// Returns the decision about an instance's standby.
-    pub fn standby(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
-        standbys::decide(search, &mut self.budget, id, clock)
+    pub fn standby(&mut self, search: &mut Search<'_>, id: &InstanceId) -> Option<Command> {
+        standbys::decide(search, &mut self.budget, id, self.clock)
     }
 
     /// Returns whether the instance can grow on its node once the others there have stopped or shrunk.

@@ -157,12 +157,8 @@ impl<'a> Search<'a> {
 
     /// Returns whether an instance could start on its standby, once its copy is in sync, and the standby is not faulty.
     pub fn fits_on_standby(&self, id: &InstanceId) -> bool {
-        self.state.standby(id).is_some_and(|standby| self.fits_on(id, standby))
-    }
-
-    /// Like [`Self::fits_on_standby`], for any standby of the instance.
-    pub fn fits_on(&self, id: &InstanceId, standby: &Standby) -> bool {
         let state = self.state;
+        let Some(standby) = state.standby(id) else { return false };
         let Some(spec) = state.next_spec(id) else { return false };
         standby.faulty_since.is_none() && self.fits(id, standby.node, &Request::of(state, id, &spec), Role::Bound)
     }

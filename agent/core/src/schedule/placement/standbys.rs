@@ -5,8 +5,8 @@ use super::unfit;
 use crate::command::Command;
 use crate::manifest::VmSpec;
 use crate::replication::{CopyMode, CopyState, Handover, Standby, StandbyDecision};
-use crate::schedule::Clock;
 use crate::schedule::maintenance::budget::Budget;
+use crate::schedule::{Clock, stop_for};
 use crate::state::{Instance, State};
 use crate::types::{InstanceId, NodeId};
 
@@ -57,11 +57,7 @@ pub(crate) fn decide(
         (Some(placement), Some(Handover::Move { force, .. })) if !state.is_migrating(id) => {
             let is_ready = is_ready(standby) && !placement.stopping && search.fits_on_standby(id);
             let can_stop = state.is_alive(primary) || state.has_outlived_its_epoch(placement);
-            (is_ready && can_stop && (force || budget.take(id).is_ok())).then(|| Command::Unplace {
-                instance: id.clone(),
-                generation: placement.unit.generation,
-                to: None,
-            })
+            (is_ready && can_stop && (force || budget.take(id).is_ok())).then(|| stop_for(state, id, placement, None))
         }
         // An instance that should run is promoted by its placement.
         (None, handover) if standby.copy == CopyState::Sealed && !should_run(state, id, instance) => {

@@ -9,11 +9,11 @@ use super::new_cluster::LateHosts;
 use super::relocation::{self, Goal, Loads, Relocation};
 use crate::command::{Command, InstancePhase, RelocationReason, SchedulingDecision};
 use crate::replication::StandbyDecision;
-use crate::schedule::Clock;
 use crate::schedule::maintenance::budget::{Budget, Readiness, readiness};
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{Neighbours, Role, Tenancy};
 use crate::schedule::placement::start_order;
+use crate::schedule::{Clock, stop_for};
 use crate::state::{Placement, State};
 use crate::types::InstanceId;
 
@@ -154,7 +154,7 @@ fn enforce(
         Some(found) => start(state, found, placement, clock).map(Some),
         None if state.runs_everywhere(&id.vm) && placement.request.disk_mib == 0 => {
             Budget::new(state, clock).check(id).map_err(|_| Postponed)?;
-            Ok(Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation, to: None }))
+            Ok(Some(stop_for(state, id, placement, None)))
         }
         None => Ok(None),
     }

@@ -229,22 +229,13 @@ impl State {
         Ok(Reply::Done)
     }
 
-    pub(in crate::state) fn steer_rollout(
-        &mut self,
-        name: &VmName,
-        back: bool,
-        at: Timestamp,
-    ) -> Result<Reply, Refusal> {
-        if back { self.roll_back(name, at) } else { self.resume_rollout(name, at) }
-    }
-
     /// Returns whether a user can start or retry this rollout. A rollback may never end, so it can be interrupted.
     pub fn can_resume(&self, rollout: &Rollout) -> bool {
         rollout.is_idle() || (rollout.phase == RolloutPhase::RollingBack && self.level() >= Some(RELEASES_SINCE))
     }
 
     /// Starts or resumes a rollout at a user's request.
-    fn resume_rollout(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn resume_rollout(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
         let Some(known) = self.rollouts.get(name).filter(|known| self.can_resume(known)).cloned() else {
             return Err(Refusal::NoPendingUpdate { vm: name.clone() });
@@ -271,7 +262,7 @@ impl State {
     }
 
     /// Rolls a VM back to its previous spec at a user's request.
-    fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
         if self.rollouts.get(name).is_some_and(|known| known.target(&vm.spec) == &known.last_good) {
             return Err(Refusal::AlreadyRolledBack { vm: name.clone() });

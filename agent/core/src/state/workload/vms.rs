@@ -43,12 +43,12 @@ impl State {
 
     /// Returns whether a VM declares this instance.
     pub(in crate::state) fn is_declared(&self, id: &InstanceId) -> bool {
-        self.vm_header(&id.vm).is_some_and(|vm| vm.has_replica(id.replica))
+        usize::from(id.replica) < self.replicas(&id.vm)
     }
 
     /// Returns whether this instance should run.
     pub fn is_desired(&self, id: &InstanceId) -> bool {
-        self.vm_header(&id.vm).is_some_and(|vm| vm.should_run(id.replica))
+        usize::from(id.replica) < self.desired_replicas(&id.vm)
     }
 
     /// Returns the manifest-owned VMs.
@@ -90,7 +90,9 @@ impl State {
         Manifest::new([(name.clone(), spec.clone())].into())
             .map_err(|InvalidField { path, reason }| Refusal::InvalidVm { path, reason })?;
         match (self.vm_header(name), must) {
-            (Some(vm), _) if vm.owner == Owner::Manifest => return Err(manifest_owned_refusal(name)),
+            (Some(vm), _) if vm.owner == Owner::Manifest => {
+                return Err(Refusal::VmOwnedByManifest { vm: name.clone() });
+            }
             (Some(_), Some(Presence::Absent)) => {
                 return Err(Refusal::VmExists { vm: name.clone() });
             }
@@ -119,7 +121,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let vm = self.vm_header(name).ok_or_else(|| unknown(name))?;
         if vm.owner == Owner::Manifest && self.level() < Some(STOP_MANIFEST_VM_SINCE) {
-            return Err(manifest_owned_refusal(name));
+            return Err(Refusal::VmOwnedByManifest { vm: name.clone() });
         }
         if vm.running != running {
             let vm = self.vm(name).map(|vm| Vm { running, ..vm });
@@ -129,17 +131,11 @@ impl State {
     }
 
     pub(in crate::state) fn remove_vm(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
-        self.check_cli_owned(name)?;
+        if self.vm_header(name).ok_or_else(|| unknown(name))?.owner == Owner::Manifest {
+            return Err(Refusal::VmOwnedByManifest { vm: name.clone() });
+        }
         self.set_vm(name, None, at);
         Ok(Reply::Done)
-    }
-
-    fn check_cli_owned(&self, name: &VmName) -> Result<VmHeader<'_>, Refusal> {
-        match self.vm_header(name) {
-            None => Err(unknown(name)),
-            Some(vm) if vm.owner == Owner::Manifest => Err(manifest_owned_refusal(name)),
-            Some(vm) => Ok(vm),
-        }
     }
 
     /// Creates, updates or removes a VM. All VM changes go through here. Only that VM's instances are visited.
@@ -186,15 +182,6 @@ impl State {
 }
 
 impl VmHeader<'_> {
-    fn has_replica(&self, replica: u16) -> bool {
-        usize::from(replica) < self.runners.len()
-    }
-
-    /// Returns whether this replica should run.
-    pub(in crate::state) fn should_run(&self, replica: u16) -> bool {
-        self.running && self.has_replica(replica)
-    }
-
     /// Returns the entries of the runner index for this VM.
     pub(in crate::state) fn runner_keys(&self, name: &VmName) -> impl Iterator<Item = (RunnerKey, VmName)> {
         self.runners.iter().map(|runner| (key_of(runner), name.clone()))
@@ -211,8 +198,4 @@ pub(super) fn key_of(runner: &str) -> RunnerKey {
 
 pub(in crate::state) fn unknown(name: &VmName) -> Refusal {
     Refusal::VmNotFound { vm: name.clone() }
-}
-
-fn manifest_owned_refusal(name: &VmName) -> Refusal {
-    Refusal::VmOwnedByManifest { vm: name.clone() }
 }
