@@ -28,7 +28,7 @@ pub struct NewNode {
 }
 
 /// The capacity and capabilities that a node offers to instances: those of the machine, minus the host's reserve.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeInfo {
     pub resources: Resources,
     /// The Nix system type, such as `x86_64-linux`.
@@ -74,25 +74,7 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// Creates a description with these resources, this system type, and defaults for all other fields.
     pub fn new(resources: Resources, system: &str) -> Self {
-        Self {
-            resources,
-            system: system.to_owned(),
-            kvm: false,
-            hypervisors: Vec::new(),
-            labels: Labels::new(),
-            no_fence: None,
-            fence: Level::default(),
-            capabilities: BTreeSet::new(),
-            port_faults: Vec::new(),
-            max_vcpus: None,
-            addresses: BTreeSet::new(),
-            relay: None,
-            cpu: None,
-            storage_ids: BTreeMap::new(),
-            runners: None,
-            is_disk_full: false,
-            suspension: SuspensionPolicy::default(),
-        }
+        Self { resources, system: system.to_owned(), ..Self::default() }
     }
 
     /// Returns the number of CPUs if one instance with `vcpus` would exceed it despite the overcommit.

@@ -45,27 +45,22 @@ impl Need {
 impl FromStr for Need {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let is_link = |name: &&str| {
+        let is_link = |name: &str| {
             let known = |b: u8| b.is_ascii_graphic() && !b"/:".contains(&b);
-            (1..=MAX_LINK).contains(&name.len()) && name.bytes().all(known) && *name != "." && *name != ".."
+            (1..=MAX_LINK).contains(&name.len()) && name.bytes().all(known) && name != "." && name != ".."
         };
         let is_directory =
-            |path: &&str| path.starts_with('/') && path.len() <= MAX_PATH && !path.contains(char::is_control);
-        let is_path = |path: &&str| is_directory(path) && !path.contains(' ');
-        let bridge = text.strip_prefix("bridge:").filter(is_link).map(|name| Self::Bridge(name.to_owned()));
-        let file = || text.strip_prefix("file:").filter(is_path).map(|path| Self::File(path.to_owned()));
-        let link = || text.strip_prefix("link:").filter(is_link).map(|name| Self::Link(name.to_owned()));
-        let mount = || text.strip_prefix("mount:").filter(is_path).map(|path| Self::Mount(path.to_owned()));
-        let reset = || (text == "fence:reset").then_some(Self::Reset);
-        let directory =
-            || text.strip_prefix("directory:").filter(is_directory).map(|path| Self::Directory(path.to_owned()));
-        bridge
-            .or_else(file)
-            .or_else(directory)
-            .or_else(link)
-            .or_else(mount)
-            .or_else(reset)
-            .ok_or_else(|| InvalidValue::Need { text: excerpt(text) })
+            |path: &str| path.starts_with('/') && path.len() <= MAX_PATH && !path.contains(char::is_control);
+        let is_path = |path: &str| is_directory(path) && !path.contains(' ');
+        match text.split_once(':') {
+            Some(("bridge", name)) if is_link(name) => Ok(Self::Bridge(name.to_owned())),
+            Some(("link", name)) if is_link(name) => Ok(Self::Link(name.to_owned())),
+            Some(("file", path)) if is_path(path) => Ok(Self::File(path.to_owned())),
+            Some(("mount", path)) if is_path(path) => Ok(Self::Mount(path.to_owned())),
+            Some(("directory", path)) if is_directory(path) => Ok(Self::Directory(path.to_owned())),
+            Some(("fence", "reset")) => Ok(Self::Reset),
+            _ => Err(InvalidValue::Need { text: excerpt(text) }),
+        }
     }
 }
 
