@@ -15,6 +15,7 @@ use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
 use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::api::api_server::ApiServer;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ignore_missing;
 use tokio::net::UnixListener;
@@ -89,10 +90,12 @@ pub async fn serve(
         .map_err(ApiError::Serve)
 }
 
-/// The local API service, without routing or authentication.
+/// The local API service, without routing or authentication. Clones share their state.
 #[derive(Clone)]
 pub struct Service {
     stage: watch::Receiver<Stage>,
+    secrets: Option<Arc<Secrets>>,
+    /// Unset until the agent has connected to systemd.
     instances: Arc<OnceLock<Box<dyn Instances>>>,
     notifier: Arc<OnceLock<Arc<Notifier>>>,
     ports: watch::Sender<PortStatus>,
@@ -101,47 +104,28 @@ pub struct Service {
     host_reports: watch::Sender<HostReports>,
     volume_job_added: Arc<Notify>,
     limiter: concurrency::RequestLimiter,
-    inner: proto::api_server::ApiServer<Api>,
+    examining: Arc<Semaphore>,
+    survival: SurvivalCache,
+    runtime: tokio::runtime::Handle,
 }
 
 impl Service {
     /// Must be called within a tokio runtime, which is used for slow work.
     pub fn new(stage: watch::Receiver<Stage>, secrets: Option<Secrets>) -> Self {
-        let instances = Arc::<OnceLock<_>>::default();
-        let notifier = Arc::<OnceLock<_>>::default();
-        let runtime = tokio::runtime::Handle::current();
-        let examining = Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS));
-        let ports = watch::Sender::default();
-        let forced_stops = ForcedStops::default();
-        let host_reports = watch::Sender::default();
-        let volume_job_added = Arc::<Notify>::default();
-        let api = Api {
-            stage: stage.clone(),
-            secrets,
-            instances: instances.clone(),
-            notifier: notifier.clone(),
-            ports: ports.subscribe(),
-            forced_stops: forced_stops.clone(),
-            host_reports: host_reports.clone(),
-            volume_job_added: volume_job_added.clone(),
-            examining,
-            survival: SurvivalCache::default(),
-            runtime,
-        };
-        let inner = proto::api_server::ApiServer::new(api);
-        let limiter = concurrency::RequestLimiter::default();
-        let suspension = watch::Sender::default();
         Self {
             stage,
-            instances,
-            notifier,
-            ports,
-            suspension,
-            forced_stops,
-            host_reports,
-            volume_job_added,
-            limiter,
-            inner,
+            secrets: secrets.map(Arc::new),
+            instances: Arc::default(),
+            notifier: Arc::default(),
+            ports: watch::Sender::default(),
+            suspension: watch::Sender::default(),
+            forced_stops: ForcedStops::default(),
+            host_reports: watch::Sender::default(),
+            volume_job_added: Arc::default(),
+            limiter: concurrency::RequestLimiter::default(),
+            examining: Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS)),
+            survival: SurvivalCache::default(),
+            runtime: tokio::runtime::Handle::current(),
         }
     }
 
@@ -198,9 +182,70 @@ impl Service {
 
     async fn handle_locally(&self, request: ApiRequest) -> ApiResponse {
         let caller = Caller::read(request.headers());
-        let mut service = self.inner.clone().max_decoding_message_size(routing::size_limit(&request).max);
+        let mut service = ApiServer::new(self.clone()).max_decoding_message_size(routing::size_limit(&request).max);
         match Caller::serve(caller, tower::Service::call(&mut service, request)).await {
             Ok(response) => response,
+        }
+    }
+
+    fn handle(&self) -> Result<Handle, Status> {
+        self.stage.borrow().handle()
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&State, &RaftStatus) -> T) -> Result<T, Status> {
+        self.handle()?.read(read).map_err(|error| to_status(&error))
+    }
+
+    /// Waits until local reads satisfy `freshness`.
+    async fn await_fresh(&self, freshness: proto::Freshness) -> Result<(), Status> {
+        match freshness {
+            proto::Freshness::Linearizable => self.handle()?.barrier().await.map_err(|error| to_status(&error)),
+            proto::Freshness::Stale => Ok(()),
+        }
+    }
+
+    async fn read_status(&self, freshness: proto::Freshness) -> Result<proto::StatusReply, Status> {
+        // Fall back to the local state: status matters most when the cluster has no quorum.
+        let confirmed = match self.await_fresh(freshness).await {
+            Ok(()) => freshness == proto::Freshness::Linearizable,
+            Err(error) => {
+                tracing::debug!(
+                    error = error.message(),
+                    "no quorum confirmed the status; using this host's local state"
+                );
+                false
+            }
+        };
+        let expected = confirmed || freshness == proto::Freshness::Stale;
+        let mut reply = status(self, &self.handle()?).await?;
+        let mut has_quorum = false;
+        if let Some(cluster) = &mut reply.cluster {
+            cluster.confirmed = confirmed;
+            has_quorum = cluster.quorum;
+        }
+        if !expected && has_quorum {
+            reply.add_problems([proto::Problem::new(
+                ProblemCode::StatusUnconfirmed,
+                Subject::Cluster,
+                "no quorum confirmed this status in time, so it may be out of date",
+                "try again; if this persists, check the network and the disks of the servers",
+            )]);
+        }
+        VmScope::current().visible_status(&self.handle()?, reply)
+    }
+
+    async fn find_node(&self, name: &str) -> Result<NodeId, Status> {
+        let name: NodeName = name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let node = self.read(|state, _| state.node_named(&name).map(|(node, _)| node))?;
+        node.ok_or_else(|| unknown_host(&name))
+    }
+
+    async fn change(&self, command: Command) -> Result<u64, Status> {
+        let CommandResponse { index, reply } = self.propose(command).await?;
+        match reply {
+            Reply::Done => Ok(index),
+            reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
         }
     }
 }
@@ -237,84 +282,6 @@ impl Stage {
             Self::Failed(reason) => format!("this host's agent has stopped: {reason}"),
         };
         Err(routing::not_here(reason))
-    }
-}
-
-pub struct Api {
-    stage: watch::Receiver<Stage>,
-    secrets: Option<Secrets>,
-    /// Unset until the agent has connected to systemd.
-    instances: Arc<OnceLock<Box<dyn Instances>>>,
-    notifier: Arc<OnceLock<Arc<Notifier>>>,
-    ports: watch::Receiver<PortStatus>,
-    forced_stops: ForcedStops,
-    host_reports: watch::Sender<HostReports>,
-    volume_job_added: Arc<Notify>,
-    examining: Arc<Semaphore>,
-    survival: SurvivalCache,
-    runtime: tokio::runtime::Handle,
-}
-
-impl Api {
-    fn handle(&self) -> Result<Handle, Status> {
-        self.stage.borrow().handle()
-    }
-
-    fn read<T>(&self, read: impl FnOnce(&State, &RaftStatus) -> T) -> Result<T, Status> {
-        self.handle()?.read(read).map_err(|error| to_status(&error))
-    }
-
-    /// Waits until local reads satisfy `freshness`.
-    async fn await_fresh(&self, freshness: proto::Freshness) -> Result<(), Status> {
-        match freshness {
-            proto::Freshness::Linearizable => self.handle()?.barrier().await.map_err(|error| to_status(&error)),
-            proto::Freshness::Stale => Ok(()),
-        }
-    }
-
-    async fn read_status(&self, freshness: proto::Freshness) -> Result<proto::StatusReply, Status> {
-        // Fall back to the local state: status matters most when the cluster has no quorum.
-        let confirmed = match self.await_fresh(freshness).await {
-            Ok(()) => freshness == proto::Freshness::Linearizable,
-            Err(error) => {
-                tracing::debug!(
-                    error = error.message(),
-                    "no quorum confirmed the status; using this host's local state"
-                );
-                false
-            }
-        };
-        let expected = confirmed || freshness == proto::Freshness::Stale;
-        let mut reply = status(&self.handle()?, &self.ports, &self.host_reports, &self.survival).await?;
-        let mut has_quorum = false;
-        if let Some(cluster) = &mut reply.cluster {
-            cluster.confirmed = confirmed;
-            has_quorum = cluster.quorum;
-        }
-        if !expected && has_quorum {
-            reply.add_problems([proto::Problem::new(
-                ProblemCode::StatusUnconfirmed,
-                Subject::Cluster,
-                "no quorum confirmed this status in time, so it may be out of date",
-                "try again; if this persists, check the network and the disks of the servers",
-            )]);
-        }
-        VmScope::current().visible_status(&self.handle()?, reply)
-    }
-
-    async fn find_node(&self, name: &str) -> Result<NodeId, Status> {
-        let name: NodeName = name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
-        self.await_fresh(proto::Freshness::Linearizable).await?;
-        let node = self.read(|state, _| state.node_named(&name).map(|(node, _)| node))?;
-        node.ok_or_else(|| unknown_host(&name))
-    }
-
-    async fn change(&self, command: Command) -> Result<u64, Status> {
-        let CommandResponse { index, reply } = self.propose(command).await?;
-        match reply {
-            Reply::Done => Ok(index),
-            reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
-        }
     }
 }
 

@@ -18,10 +18,10 @@ use super::handlers::host_reports;
 use super::handlers::status::status;
 use super::middleware::scope::VmScope;
 use super::middleware::{audit, routing};
-use super::{Api, check_size, parse, to_status, view};
+use super::{Service, check_size, parse, to_status, view};
 
 #[tonic::async_trait]
-impl proto::api_server::Api for Api {
+impl proto::api_server::Api for Service {
     async fn status(&self, request: Request<proto::StatusRequest>) -> Result<Response<proto::StatusReply>, Status> {
         Ok(Response::new(self.read_status(request.into_inner().freshness()).await?))
     }
@@ -39,19 +39,13 @@ impl proto::api_server::Api for Api {
         let changes = applied.merge(reported).map_while(|change| change);
         let first = self.read_status(request.into_inner().freshness()).await?;
         let runtime = self.runtime.clone();
-        let ports = self.ports.clone();
-        let reports = self.host_reports.clone();
-        let survival = self.survival.clone();
+        let api = self.clone();
         let scope = VmScope::current();
         let replies = changes.then(move |()| {
             let handle = handle.clone();
-            let ports = ports.clone();
-            let reports = reports.clone();
-            let survival = survival.clone();
+            let api = api.clone();
             let scope = scope.clone();
-            let replied = runtime.spawn(async move {
-                scope.visible_status(&handle, status(&handle, &ports, &reports, &survival).await?)
-            });
+            let replied = runtime.spawn(async move { scope.visible_status(&handle, status(&api, &handle).await?) });
             async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))) }
         });
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))

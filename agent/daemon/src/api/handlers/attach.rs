@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use tonic::{Status, Streaming};
 
 use super::instance::GuestStream;
-use crate::api::Api;
+use crate::api::Service;
 use crate::api::middleware::audit;
 
 /// Maximum output per message.
@@ -20,7 +20,7 @@ pub enum Console {
     Graphical,
 }
 
-impl Api {
+impl Service {
     /// Returns the output stream, which ends when the instance exits or the client stops reading.
     pub(crate) async fn attach_stream(
         &self,

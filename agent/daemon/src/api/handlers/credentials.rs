@@ -8,9 +8,9 @@ use blixard_core::types::{Hash, NodeRole, TokenId};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::{Api, check_size};
+use crate::api::{Service, check_size};
 
-impl Api {
+impl Service {
     pub(crate) async fn generate_token(
         &self,
         request: proto::CreateTokenRequest,
@@ -62,7 +62,7 @@ impl Api {
     /// # Errors
     /// Fails if this host does not have the cluster secret.
     pub(crate) fn secrets(&self) -> Result<&Secrets, Status> {
-        self.secrets.as_ref().ok_or_else(|| {
+        self.secrets.as_deref().ok_or_else(|| {
             Status::failed_precondition(
                 "this host has no cluster secret, which is required to decrypt the CA key; hint: run the command on \
                  a host that has the secret",

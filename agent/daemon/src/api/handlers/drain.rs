@@ -10,9 +10,9 @@ use tonic::Status;
 
 use super::downtime::drained_volumes;
 use super::live_migration;
-use crate::api::{Api, parse};
+use crate::api::{Service, parse};
 
-impl Api {
+impl Service {
     pub(crate) async fn change_availability(
         &self,
         request: proto::SetAvailabilityRequest,

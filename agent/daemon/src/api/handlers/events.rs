@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::api::middleware::redaction::Redaction;
 use crate::api::middleware::scope::VmScope;
-use crate::api::{Api, check_size, to_status};
+use crate::api::{Service, check_size, to_status};
 
 /// Maximum events scanned per state read, which blocks applying entries.
 const PAGE_SIZE: usize = 500;
@@ -36,7 +36,7 @@ struct Reader {
     runtime: tokio::runtime::Handle,
 }
 
-impl Api {
+impl Service {
     /// Streams the events after the requested number. Fails rather than skip an event.
     pub(crate) async fn events_after(
         &self,

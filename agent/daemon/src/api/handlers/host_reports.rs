@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::api::view::standbys::Relays;
 use crate::api::view::suspension;
-use crate::api::{Api, Service, parse};
+use crate::api::{Service, parse};
 
 /// A report that is not repeated for this long is dropped, because its host is down or cannot reach this server.
 const EXPIRY: Duration = Duration::from_secs(30);
@@ -178,7 +178,7 @@ fn store(reports: &watch::Sender<HostReports>, host: NodeName, report: proto::Vo
     });
 }
 
-impl Api {
+impl Service {
     pub(crate) fn receive_host_report(&self, report: proto::VolumeReport) -> Result<(), Status> {
         let host: NodeName = parse(&report.host)?;
         if entry_counts(&report).iter().any(|count| *count > MAX_ENTRIES) {
@@ -190,9 +190,7 @@ impl Api {
         store(&self.host_reports, host, report);
         Ok(())
     }
-}
 
-impl Service {
     /// Returns what the relay of `host` is doing. A host knows its own report even without a server.
     pub fn relay_statuses(&self, host: &NodeName) -> Vec<proto::RelayStatus> {
         self.host_reports.borrow().get(host).map(|received| received.report.copies.clone()).unwrap_or_default()

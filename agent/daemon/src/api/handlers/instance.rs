@@ -31,7 +31,7 @@ use tonic::Status;
 
 use super::prefetch;
 use crate::api::middleware::routing::{forward_to_server, method, routing_of};
-use crate::api::{Api, Service, check_size, parse, to_status};
+use crate::api::{Service, check_size, parse, to_status};
 use crate::config::Backups;
 use crate::usage::History;
 use crate::volume_jobs::JobDir;
@@ -227,9 +227,7 @@ impl Service {
             )),
         })
     }
-}
 
-impl Api {
     /// Returns the resource usage of a local instance.
     pub(crate) async fn usage(&self, instance: &str) -> Result<Usage, Status> {
         let unit = self.local_unit(instance)?;

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::host_reports;
 use super::instance::forward_with_timeout;
-use crate::api::{Api, Service, to_status};
+use crate::api::{Service, to_status};
 
 /// Timeout for a reachability probe of a server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ impl Service {
     /// # Errors
     /// Fails with the reason if this host is not currently a member.
     pub fn member_status(&self) -> Result<MemberStatus, Status> {
-        let handle = self.stage.borrow().handle()?;
+        let handle = self.handle()?;
         Ok(MemberStatus {
             raft_status: handle.read(|_, raft_status| raft_status.clone()).map_err(|error| to_status(&error))?,
             is_leader: handle.is_leader(),
@@ -61,7 +61,7 @@ impl Service {
 
     /// Returns this host's TLS identity, or `None` while it is not a member.
     pub fn identity(&self) -> Option<Arc<NodeIdentity>> {
-        self.stage.borrow().handle().ok()?.transport().identity()
+        self.handle().ok()?.transport().identity()
     }
 
     /// Returns the instances that this host's fence has suspended.
@@ -72,9 +72,7 @@ impl Service {
     pub fn ports(&self) -> &watch::Sender<PortStatus> {
         &self.ports
     }
-}
 
-impl Api {
     /// Examines this host. The result is a stream, because it may take longer than the timeout for a response to start.
     pub(crate) fn examination(&self) -> Result<impl Stream<Item = Result<proto::Examination, Status>> + use<>, Status> {
         let asked_at = now().0;

@@ -9,14 +9,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::api::middleware::permissions;
-use crate::api::{Api, Caller, parse};
+use crate::api::{Caller, Service, parse};
 
 /// Maximum lines per message.
 const MAX_LINES_PER_MESSAGE: usize = 500;
 /// Maximum instances and tasks per request. Each adds arguments to the `journalctl` command line.
 const MAX_SOURCES: usize = limits::LOG_SOURCES.max;
 
-impl Api {
+impl Service {
     pub(crate) fn lines(
         &self,
         request: proto::LogsRequest,

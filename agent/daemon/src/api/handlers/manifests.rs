@@ -8,13 +8,13 @@ use blixard_proto::api as proto;
 use tonic::{Response, Status};
 
 use crate::api::view::manifests;
-use crate::api::{Api, check_size, in_background, to_status};
+use crate::api::{Service, check_size, in_background, to_status};
 use crate::manifest_upload::{EncodedManifest, Submission, UploadError};
 
 /// A user's manifest file up to this size takes one log entry, which is faster than an upload.
 const MAX_INLINE_BYTES: usize = 1 << 20;
 
-impl Api {
+impl Service {
     pub(crate) async fn apply_manifest(
         &self,
         proto::ManifestRequest { json, from }: proto::ManifestRequest,

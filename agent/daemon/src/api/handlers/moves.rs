@@ -22,12 +22,12 @@ use crate::api::middleware::redaction::Redaction;
 use crate::api::middleware::scope::VmScope;
 use crate::api::view::maintenance::end_drain_command;
 use crate::api::view::standbys::target_obstacle;
-use crate::api::{Api, check_size, parse, refusal_status};
+use crate::api::{Service, check_size, parse, refusal_status};
 
 /// A host that lacks a runner looks for it every second.
 const RUNNER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Api {
+impl Service {
     pub(crate) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
         let command = self.move_command(&request).await?;
         let instance: InstanceId = parse(&request.instance)?;

@@ -27,10 +27,10 @@ use super::what_if::forecast_of;
 use super::{drain, live_migration};
 use crate::api::middleware::audit;
 use crate::api::view::plans::{self, Drains};
-use crate::api::{Api, Caller, in_background, parse, refusal_status, refusal_status_in, to_status};
+use crate::api::{Caller, Service, in_background, parse, refusal_status, refusal_status_in, to_status};
 use crate::volume_status::copies::UNCLEAN_COPY;
 
-impl Api {
+impl Service {
     pub(crate) async fn plan_request(&self, request: proto::PlanOperationRequest) -> Result<OperationPlan, Status> {
         // An operation that is newer than this agent decodes as none.
         let operation = request.operation.ok_or_else(|| Status::unimplemented("cannot plan an unknown operation"))?;

@@ -9,9 +9,9 @@ use blixard_proto::rpc::Rpc;
 use tonic::Status;
 
 use crate::api::middleware::audit;
-use crate::api::{Api, parse};
+use crate::api::{Service, parse};
 
-impl Api {
+impl Service {
     /// Kills an instance if this host's own state says that the requested generation is being stopped here.
     pub(crate) async fn power_off(
         &self,

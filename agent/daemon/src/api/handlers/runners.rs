@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::host_loss::takeovers;
 use super::host_reports::{HostReports, booted_runner};
-use crate::api::{Api, parse, unknown_host};
+use crate::api::{Service, parse, unknown_host};
 
 /// An instance has up to four runners: the declared one, the one that it runs, the one before its update, and the booted one.
 pub(crate) const MAX_TRACKED_INSTANCES: usize = limits::EXAMINED_RUNNERS.max / 4;
@@ -27,7 +27,7 @@ enum Kept {
     Takeovers(BTreeSet<InstanceId>),
 }
 
-impl Api {
+impl Service {
     pub(crate) async fn list_runners(
         &self,
         request: proto::ListGuestRunnersRequest,

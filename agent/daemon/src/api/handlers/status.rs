@@ -8,12 +8,11 @@ use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ErrorText;
-use tokio::sync::watch;
 use tonic::Status;
 
-use super::host_loss::{SurvivalCache, check_survival};
-use super::host_reports::{self, HostReports};
-use crate::api::{PortStatus, to_status, view};
+use super::host_loss::check_survival;
+use super::host_reports;
+use crate::api::{Service, to_status, view};
 
 /// Maximum time for which one read may block state changes, once it has covered `MIN_PAGE_SIZE` instances.
 const MAX_READ_TIME: Duration = Duration::from_millis(2);
@@ -21,12 +20,8 @@ const MIN_PAGE_SIZE: usize = 200;
 
 /// Returns the full status. A read blocks applying entries, so instances are read in pages with a yield in between.
 /// Later pages may therefore be newer than the index in the reply.
-pub(crate) async fn status(
-    handle: &Handle,
-    ports: &watch::Receiver<PortStatus>,
-    reports: &watch::Sender<HostReports>,
-    survival: &SurvivalCache,
-) -> Result<proto::StatusReply, Status> {
+pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::StatusReply, Status> {
+    let reports = &api.host_reports;
     let relays = host_reports::relays(&reports.borrow());
     let page_after = |state: &State, after: Option<&InstanceId>| {
         let until = Instant::now() + MAX_READ_TIME;
@@ -64,7 +59,7 @@ pub(crate) async fn status(
     let unjoined = handle.read(|state, _| view::unjoined::problems(state, listed));
     reply.add_problems(unjoined.map_err(|error| to_status(&error))?);
     let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
-    reply.add_problems(ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
+    reply.add_problems(api.ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
     host_reports::show(&reports.borrow(), Instant::now(), &mut reply);
     loop {
         reply.instances.extend(page.instances);
@@ -76,7 +71,7 @@ pub(crate) async fn status(
     }
     host_reports::show_suspensions(&reports.borrow(), &mut reply);
     host_reports::show_guests(&reports.borrow(), reply.instances.iter_mut(), &mut reply.problem_details);
-    let mut survival = check_survival(handle, survival).await?;
+    let mut survival = check_survival(handle, &api.survival).await?;
     if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
         survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
     }

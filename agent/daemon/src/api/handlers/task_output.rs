@@ -10,7 +10,7 @@ use blixard_host::task_output::{self, Batch, End, Stream};
 use blixard_proto::api::{self as proto, TaskOutputEnd};
 use tonic::Status;
 
-use crate::api::{Api, parse};
+use crate::api::{Service, parse};
 
 /// The amount of output in one response.
 const BATCH_BYTES: u64 = 512 << 10;
@@ -25,7 +25,7 @@ pub struct TaskFiles {
     pub tasks_dir: PathBuf,
 }
 
-impl Api {
+impl Service {
     pub(crate) async fn task_output(
         &self,
         request: &proto::ReadTaskOutputRequest,

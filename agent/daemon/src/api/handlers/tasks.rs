@@ -5,9 +5,9 @@ use blixard_core::types::{Resources, Timestamp};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::{Api, parse};
+use crate::api::{Service, parse};
 
-impl Api {
+impl Service {
     pub(crate) async fn submit_task(&self, request: proto::RunTaskRequest) -> Result<proto::RunTaskReply, Status> {
         let spec = spec(request, self.read(|state, _| state.recovers_tasks())?)?;
         let CommandResponse { index, reply } = self.propose(Command::RunTask(spec)).await?;

@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use tonic::Status;
 
 use crate::api::middleware::scope::VmScope;
-use crate::api::{Api, in_background, parse};
+use crate::api::{Service, in_background, parse};
 use crate::usage::{Source, running_units};
 
-impl Api {
+impl Service {
     /// Returns the counters of this host and its instances.
     pub(crate) async fn host_usage(&self) -> Result<proto::MeasureHostReply, Status> {
         let scope = VmScope::current();

@@ -8,9 +8,9 @@ use blixard_core::types::{Timestamp, UserName, UserRole};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::{Api, Caller, check_size, parse};
+use crate::api::{Caller, Service, check_size, parse};
 
-impl Api {
+impl Service {
     pub(crate) async fn create_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
         let proto::User { name, role, expires, vms } = request.limited_user.or(request.user).unwrap_or_default();
         check_size(limits::USER_VMS, "vms", vms.len())?;

@@ -4,9 +4,9 @@ use blixard_core::command::Command;
 use blixard_core::types::{InstanceId, VmName};
 use tonic::{Code, Status};
 
-use crate::api::Api;
+use crate::api::Service;
 
-impl Api {
+impl Service {
     /// Proposes a command for the VM `name`.
     pub(crate) async fn change_vm(&self, name: &VmName, command: Command) -> Result<u64, Status> {
         self.change(command).await.map_err(|error| self.vm_error(name, error))

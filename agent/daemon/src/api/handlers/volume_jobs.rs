@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::api::middleware::caller::Caller;
 use crate::api::middleware::scope::VmScope;
 use crate::api::middleware::{audit, permissions};
-use crate::api::{Api, Service, check_size, parse};
+use crate::api::{Service, check_size, parse};
 use crate::config::Backups;
 use crate::volume_jobs::{JobDir, JobId, JobRecord};
 
@@ -23,7 +23,7 @@ const MAX_ACTIVE_JOBS: usize = 1000;
 const MAX_NAME_BYTES: usize = limits::BACKUP_NAME.max;
 const MAX_PEERS: usize = limits::VOLUME_JOBS.max;
 
-impl Api {
+impl Service {
     /// Queues a job, which the agent then starts. A repeated request returns the existing job.
     pub(crate) fn start_job(&self, request: proto::StartVolumeJobRequest) -> Result<proto::VolumeJob, Status> {
         let proto::StartVolumeJobRequest { host, id, spec } = request;
@@ -88,9 +88,7 @@ impl Api {
         self.record_action(job_action("cancel a volume job of", instance.as_ref()));
         Ok(())
     }
-}
 
-impl Service {
     /// Returns once a job has been queued.
     pub async fn volume_job_added(&self) {
         self.volume_job_added.notified().await;

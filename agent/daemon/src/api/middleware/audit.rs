@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::caller::Caller;
 use super::permissions;
-use crate::api::{Api, refusal_status_in, to_status};
+use crate::api::{Service, refusal_status_in, to_status};
 use crate::telemetry::traces::Span;
 
 /// Maximum length of a list of names in a record.
@@ -23,7 +23,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Limits the records that wait for a quorum. Any further one is tried once.
 static RETRIES: Semaphore = Semaphore::const_new(2000);
 
-impl Api {
+impl Service {
     /// Proposes `command` on behalf of the current caller.
     pub(crate) async fn propose(&self, command: Command) -> Result<CommandResponse, Status> {
         // The leader checks this too, unless it runs an earlier release.

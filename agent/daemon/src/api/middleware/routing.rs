@@ -13,13 +13,12 @@ use blixard_proto::compat::mark_outdated_agent;
 use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::server::NamedService;
 
 use crate::api::handlers::instance::{forward_with_timeout, server_response_timeout};
-use crate::api::{Api, Service, Stage};
+use crate::api::{Service, Stage};
 
 /// Returns the last segment of the path, which is the RPC's name whether or not the request is marked for a host.
 pub fn method<B>(request: &http::Request<B>) -> &str {
@@ -42,18 +41,17 @@ pub fn size_limit<B>(request: &http::Request<B>) -> Limit {
 /// The API with request routing. Used after authentication, and directly for the agent's own requests.
 #[derive(Clone)]
 pub struct ApiRouter {
-    stage: watch::Receiver<Stage>,
     local: Service,
 }
 
 impl ApiRouter {
-    pub fn new(here: Service) -> Self {
-        Self { stage: here.stage.clone(), local: here }
+    pub fn new(local: Service) -> Self {
+        Self { local }
     }
 }
 
 impl NamedService for ApiRouter {
-    const NAME: &'static str = ApiServer::<Api>::NAME;
+    const NAME: &'static str = ApiServer::<Service>::NAME;
 }
 
 impl tower::Service<ApiRequest> for ApiRouter {
@@ -82,7 +80,7 @@ impl ApiRouter {
     pub(crate) async fn route(mut self, buffered: ReplayRequest) -> Result<ApiResponse, Status> {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         loop {
-            let stage = self.stage.borrow_and_update().clone();
+            let stage = self.local.stage.borrow_and_update().clone();
             let request = buffered.clone();
             let response = match (&stage, routing_of(&request)) {
                 (Stage::Member(handle) | Stage::Worker(handle), Routing::NamedHost | Routing::InstanceHost) => {
@@ -107,7 +105,7 @@ impl ApiRouter {
             if !may_change || !response.headers().contains_key(NOT_HERE) {
                 return Ok(response);
             }
-            match tokio::time::timeout_at(deadline, self.stage.changed()).await {
+            match tokio::time::timeout_at(deadline, self.local.stage.changed()).await {
                 Ok(Ok(())) => {}
                 // The agent is shutting down, or the deadline has passed.
                 Ok(Err(_)) | Err(_) => return Ok(response),
