@@ -33,7 +33,7 @@ pub mod view;
 use blixard_proto::api as proto;
 use handlers::host_loss::SurvivalCache;
 use handlers::host_reports::HostReports;
-pub use handlers::instance::{GuestStream, HostFuture, Instances};
+pub use handlers::instance::{GuestStream, Instances};
 use handlers::local_facts;
 pub use handlers::local_facts::{MemberStatus, PortStatus};
 use handlers::status::status;
@@ -96,7 +96,7 @@ pub struct Service {
     stage: watch::Receiver<Stage>,
     secrets: Option<Arc<Secrets>>,
     /// Unset until the agent has connected to systemd.
-    instances: Arc<OnceLock<Box<dyn Instances>>>,
+    instances: Arc<OnceLock<Arc<dyn Instances>>>,
     notifier: Arc<OnceLock<Arc<Notifier>>>,
     ports: watch::Sender<PortStatus>,
     suspension: watch::Sender<Option<proto::Suspension>>,
@@ -146,7 +146,7 @@ impl Service {
     }
 
     /// Enables requests about this host's instances.
-    pub fn set_instances(&self, instances: Box<dyn Instances>) {
+    pub fn set_instances(&self, instances: Arc<dyn Instances>) {
         // A second value would refer to the same units.
         let _ = self.instances.set(instances);
     }

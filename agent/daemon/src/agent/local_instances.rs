@@ -21,7 +21,7 @@ use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
 use super::relay_facts;
-use crate::api::{GuestStream, HostFuture, Instances, TaskFiles};
+use crate::api::{GuestStream, Instances, TaskFiles};
 use crate::config::Backups;
 use crate::config::Config;
 use crate::reconciler::lease;
@@ -33,38 +33,32 @@ pub struct LocalInstances<U> {
     pub config: Config,
 }
 
+#[tonic::async_trait]
 impl<U: Units> Instances for LocalInstances<U> {
-    fn measure(&self, vm: VmUnit) -> HostFuture<Usage> {
-        let units = self.units.clone();
-        Box::pin(async move { units.usage(&vm).await.map_err(|error| error_chain(&error)) })
+    async fn measure(&self, vm: VmUnit) -> Result<Usage, String> {
+        self.units.usage(&vm).await.map_err(|error| error_chain(&error))
     }
 
-    fn pause(&self, vm: VmUnit, paused: bool) -> HostFuture<()> {
-        let units = self.units.clone();
-        Box::pin(async move { units.pause(&vm, paused).await.map_err(|error| error_chain(&error)) })
+    async fn pause(&self, vm: VmUnit, paused: bool) -> Result<(), String> {
+        self.units.pause(&vm, paused).await.map_err(|error| error_chain(&error))
     }
 
-    fn power_off(&self, vm: VmUnit) -> HostFuture<()> {
-        let units = self.units.clone();
-        Box::pin(async move { units.power_off(&vm).await.map_err(|error| error_chain(&error)) })
+    async fn power_off(&self, vm: VmUnit) -> Result<(), String> {
+        self.units.power_off(&vm).await.map_err(|error| error_chain(&error))
     }
 
-    fn console(&self, instance: InstanceId) -> HostFuture<GuestStream> {
-        let units = self.units.clone();
-        Box::pin(async move {
-            let console = units.console(&instance).await.map_err(|error| error_chain(&error))?;
-            Ok(Box::new(console) as GuestStream)
-        })
+    async fn console(&self, instance: InstanceId) -> Result<GuestStream, String> {
+        let console = self.units.console(&instance).await.map_err(|error| error_chain(&error))?;
+        Ok(Box::new(console) as GuestStream)
     }
 
-    fn display(&self, vm: VmUnit) -> HostFuture<GuestStream> {
+    async fn display(&self, vm: VmUnit) -> Result<GuestStream, String> {
         let work_dir = self.volumes().path(&vm.instance.to_string());
-        Box::pin(async move { display::connect(&vm, work_dir).await.map_err(|error| error_chain(&error)) })
+        display::connect(&vm, work_dir).await.map_err(|error| error_chain(&error))
     }
 
-    fn port(&self, vm: VmUnit, port: u16) -> HostFuture<GuestStream> {
-        let units = self.units.clone();
-        Box::pin(async move { units.connect_port(&vm, port).await.map_err(|error| error_chain(&error)) })
+    async fn port(&self, vm: VmUnit, port: u16) -> Result<GuestStream, String> {
+        self.units.connect_port(&vm, port).await.map_err(|error| error_chain(&error))
     }
 
     fn login(&self, instance: &InstanceId) -> Result<String, String> {
@@ -93,32 +87,25 @@ impl<U: Units> Instances for LocalInstances<U> {
         (JobDir::new(&RunDir::new(&self.config.node.run_dir)), &self.config.backups)
     }
 
-    fn fetch_runner(&self, runner: StorePath) -> HostFuture<()> {
-        let units = self.units.clone();
-        Box::pin(async move { units.prefetch(&runner).await.map_err(|error| error_chain(&error)) })
+    async fn fetch_runner(&self, runner: StorePath) -> Result<(), String> {
+        self.units.prefetch(&runner).await.map_err(|error| error_chain(&error))
     }
 
-    fn active(&self) -> HostFuture<Vec<InstanceId>> {
-        let units = self.units.clone();
-        Box::pin(async move {
-            let observed = units.observe().await.map_err(|error| error_chain(&error))?;
-            Ok(observed.vms.into_iter().filter(|(_, vm)| vm.phase != UnitPhase::Inactive).map(|(id, _)| id).collect())
-        })
+    async fn active(&self) -> Result<Vec<InstanceId>, String> {
+        let observed = self.units.observe().await.map_err(|error| error_chain(&error))?;
+        Ok(observed.vms.into_iter().filter(|(_, vm)| vm.phase != UnitPhase::Inactive).map(|(id, _)| id).collect())
     }
 
-    fn examine(&self, bridges: Vec<String>) -> HostFuture<proto::Examination> {
+    async fn examine(&self, bridges: Vec<String>) -> Result<proto::Examination, String> {
         let config = self.config.clone();
-        Box::pin(async move {
-            let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
-            let relay = relay_facts::examine(RunDir::new(&config.node.run_dir));
-            let (machine, relay) = tokio::join!(tokio::task::spawn_blocking(move || examine(&config, bridges)), relay);
-            Ok(proto::Examination { fence_level, relay: Some(relay), ..machine.map_err(|_| "the agent is stopping")?? })
-        })
+        let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
+        let relay = relay_facts::examine(RunDir::new(&config.node.run_dir));
+        let (machine, relay) = tokio::join!(tokio::task::spawn_blocking(move || examine(&config, bridges)), relay);
+        Ok(proto::Examination { fence_level, relay: Some(relay), ..machine.map_err(|_| "the agent is stopping")?? })
     }
 
-    fn host_usage(&self) -> HostFuture<HostUsage> {
-        let data_dir = self.config.node.data_dir.clone();
-        Box::pin(async move { inventory::usage(&data_dir).map_err(|error| error_chain(&error)) })
+    async fn host_usage(&self) -> Result<HostUsage, String> {
+        inventory::usage(&self.config.node.data_dir).map_err(|error| error_chain(&error))
     }
 }
 

@@ -321,7 +321,7 @@ where
         return Ok(units);
     }
     let units = Arc::new(connect(config.clone()).await?);
-    api.set_instances(Box::new(LocalInstances { units: units.clone(), config: config.clone() }));
+    api.set_instances(Arc::new(LocalInstances { units: units.clone(), config: config.clone() }));
     units.set_peers(Arc::new(PeerStore::new(config.name(), api)));
     Ok(units)
 }

@@ -9,6 +9,7 @@
 //! Each hop has a timeout, which covers only the start of the response,
 //! because the response may be a stream. The transport's keepalive detects a dead host independently of it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
@@ -18,12 +19,11 @@ use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_core::unit::{HostUsage, Usage, VmUnit};
 pub use blixard_host::guest::exec::GuestStream;
+use blixard_host::nix::Archives;
 use blixard_host::volumes::VolumeDir;
 use blixard_proto::api as proto;
 use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
 use blixard_proto::rpc::{Routing, Rpc};
-use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
@@ -45,44 +45,39 @@ const ACTION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer a worker waits than the server, so that the server's more specific error arrives first.
 const SERVER_HOP_MARGIN: Duration = Duration::from_millis(500);
 
-/// The future result of a host operation.
-pub type HostFuture<T> = BoxFuture<'static, Result<T, String>>;
-
-/// A stream of chunks, which an error terminates.
-pub type ChunkStream = BoxStream<'static, Result<Vec<u8>, String>>;
-
 /// Operations on this host and its instances. Error messages include the remedy.
+#[tonic::async_trait]
 pub trait Instances: Send + Sync {
     /// Returns an instance's resource usage.
-    fn measure(&self, vm: VmUnit) -> HostFuture<Usage>;
+    async fn measure(&self, vm: VmUnit) -> Result<Usage, String>;
     /// Pauses or resumes an instance.
-    fn pause(&self, vm: VmUnit, paused: bool) -> HostFuture<()>;
+    async fn pause(&self, vm: VmUnit, paused: bool) -> Result<(), String>;
     /// Kills an instance that is being stopped.
-    fn power_off(&self, vm: VmUnit) -> HostFuture<()>;
+    async fn power_off(&self, vm: VmUnit) -> Result<(), String>;
     /// Opens an instance's serial console.
-    fn console(&self, instance: InstanceId) -> HostFuture<GuestStream>;
+    async fn console(&self, instance: InstanceId) -> Result<GuestStream, String>;
     /// Connects to the VNC server of an instance.
-    fn display(&self, vm: VmUnit) -> HostFuture<GuestStream>;
+    async fn display(&self, vm: VmUnit) -> Result<GuestStream, String>;
     /// Connects to a TCP port of an instance's guest.
-    fn port(&self, vm: VmUnit, port: u16) -> HostFuture<GuestStream>;
+    async fn port(&self, vm: VmUnit, port: u16) -> Result<GuestStream, String>;
     /// Returns the private key for logging in to an instance's guest, if the guest allows cluster logins.
     ///
     /// # Errors
     /// Fails if the instance has no key.
     fn login(&self, instance: &InstanceId) -> Result<String, String>;
     /// Fetches a runner into this host's Nix store, where it is kept for a day.
-    fn fetch_runner(&self, runner: StorePath) -> HostFuture<()>;
+    async fn fetch_runner(&self, runner: StorePath) -> Result<(), String>;
     /// Returns this host's resource usage.
-    fn host_usage(&self) -> HostFuture<HostUsage>;
+    async fn host_usage(&self) -> Result<HostUsage, String>;
     /// Collects the machine's diagnostics, including those of `bridges` that exist on this host.
-    fn examine(&self, bridges: Vec<String>) -> HostFuture<proto::Examination>;
+    async fn examine(&self, bridges: Vec<String>) -> Result<proto::Examination, String>;
     /// Returns the instances with active units on this host.
-    fn active(&self) -> HostFuture<Vec<InstanceId>>;
+    async fn active(&self) -> Result<Vec<InstanceId>, String>;
     /// Streams the archives of store paths in a runner's closure.
     ///
     /// # Errors
     /// Fails if the runner is not on this host.
-    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<ChunkStream, String>;
+    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, String>;
     /// Returns this host's volume jobs, and the backup targets that they can use.
     fn volume_jobs(&self) -> (JobDir, &Backups);
     /// Returns the directory of this host's volumes.
@@ -250,8 +245,11 @@ impl Service {
         &self,
         request: &proto::BringRunnerRequest,
     ) -> Result<impl Stream<Item = Result<proto::BringRunnerReply, Status>> + use<>, Status> {
-        let fetched = self.instances()?.fetch_runner(parse(&request.runner)?);
-        let reply = fetched.map(|fetched| fetched.map(|()| proto::BringRunnerReply {}).map_err(Status::unavailable));
+        let instances = Arc::clone(self.instances()?);
+        let runner = parse(&request.runner)?;
+        let reply = async move {
+            instances.fetch_runner(runner).await.map(|()| proto::BringRunnerReply {}).map_err(Status::unavailable)
+        };
         Ok(reply.into_stream())
     }
 
@@ -268,8 +266,8 @@ impl Service {
         unit.map_err(Status::failed_precondition)
     }
 
-    pub(crate) fn instances(&self) -> Result<&dyn Instances, Status> {
+    pub(crate) fn instances(&self) -> Result<&Arc<dyn Instances>, Status> {
         let not_yet = || Status::unavailable("this host's agent has not connected to systemd yet; hint: try again");
-        self.instances.get().map(AsRef::as_ref).ok_or_else(not_yet)
+        self.instances.get().ok_or_else(not_yet)
     }
 }

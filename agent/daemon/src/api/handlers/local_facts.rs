@@ -79,8 +79,7 @@ impl Service {
         let handle = self.handle()?;
         let ports = self.ports.borrow().clone();
         let (bridges, placed) = self.read(|state, raft_status| (bridges(state), placed_here(state, raft_status)))?;
-        let machine = self.instances()?.examine(bridges);
-        let live = self.instances()?.active();
+        let instances = Arc::clone(self.instances()?);
         let permit = self.examining.clone().try_acquire_owned();
         let permit = permit.map_err(|_| {
             Status::resource_exhausted("earlier checks of this host are still running; its disk may be unresponsive")
@@ -89,7 +88,8 @@ impl Service {
         let disk_problems = host_reports::disk_problems(&self.host_reports.borrow(), &host);
         let examined = async move {
             let _turn = permit;
-            let (machine, live, unreached) = tokio::join!(machine, live, unreachable_servers(&handle));
+            let (machine, live, unreached) =
+                tokio::join!(instances.examine(bridges), instances.active(), unreachable_servers(&handle));
             // An instance that was placed or unplaced during the examination is not an orphan.
             let placed_now = handle.read(placed_here).map_err(|error| to_status(&error))?;
             let live = live.map_err(Status::unavailable)?;
