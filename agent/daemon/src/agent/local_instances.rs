@@ -3,11 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use blixard_core::fence::{FenceReply, FenceRequest, FenceStatus, Stage};
+use blixard_core::fence::{FenceStatus, Stage};
 use blixard_core::types::{InstanceId, StorePath};
 use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
 use blixard_host::disk_watch::file_systems::FileSystems;
-use blixard_host::fence::send_request;
 use blixard_host::guest::display;
 use blixard_host::inventory::devices::{self, Bridge};
 use blixard_host::inventory::{self, persistence};
@@ -99,23 +98,18 @@ impl<U: Units> Instances for LocalInstances<U> {
     async fn examine(&self, bridges: Vec<String>) -> Result<proto::Examination, String> {
         let config = self.config.clone();
         let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
+        let watchdog_timeout_seconds = match lease::status(&config.node.run_dir).await {
+            Ok(FenceStatus { stage: Stage::Armed { terms, .. }, .. }) => terms.device_timeout_seconds(),
+            _ => u32::MAX,
+        };
         let relay = relay_facts::examine(RunDir::new(&config.node.run_dir));
-        let (machine, relay) = tokio::join!(tokio::task::spawn_blocking(move || examine(&config, bridges)), relay);
+        let machine = tokio::task::spawn_blocking(move || examine(&config, bridges, watchdog_timeout_seconds));
+        let (machine, relay) = tokio::join!(machine, relay);
         Ok(proto::Examination { fence_level, relay: Some(relay), ..machine.map_err(|_| "the agent is stopping")?? })
     }
 
     async fn host_usage(&self) -> Result<HostUsage, String> {
         inventory::usage(&self.config.node.data_dir).map_err(|error| error_chain(&error))
-    }
-}
-
-/// Returns the watchdog timeout that the fence's lease terms require, in seconds, if the fence is armed.
-fn armed_device_timeout(run_dir: &RunDir) -> Option<u32> {
-    match send_request(&run_dir.fence(), &FenceRequest::Status).ok()? {
-        FenceReply::Status(FenceStatus { stage: Stage::Armed { terms, .. }, .. }) => {
-            Some(terms.device_timeout_seconds())
-        }
-        _ => None,
     }
 }
 
@@ -135,7 +129,11 @@ fn examine_storage(config: &Config) -> proto::HostStorage {
 }
 
 /// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.
-fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
+fn examine(
+    config: &Config,
+    mut needed: Vec<String>,
+    watchdog_timeout_seconds: u32,
+) -> Result<proto::Examination, String> {
     let classes = Path::new(devices::CLASSES);
     let own = config.vms.bridge.clone();
     let sysctls = Path::new(devices::SYSCTLS);
@@ -173,7 +171,7 @@ fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examinatio
     let writes = devices::time_writes(&config.raft_dir());
     Ok(proto::Examination {
         wants_watchdog: config.fence.watchdog.is_some(),
-        watchdogs: devices::watchdogs(classes, armed_device_timeout(&run_dir).unwrap_or(u32::MAX)),
+        watchdogs: devices::watchdogs(classes, watchdog_timeout_seconds),
         kvm: devices::has_kvm(),
         bridges: own.map(bridge).into_iter().chain(others).collect(),
         fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),

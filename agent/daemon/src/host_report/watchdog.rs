@@ -4,17 +4,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::fence::{FenceReply, FenceRequest, Stage, Unable};
+use blixard_core::fence::{Stage, Unable};
 use blixard_core::types::NodeName;
-use blixard_host::fence::send_request;
 use blixard_host::inventory::devices;
-use blixard_host::run_dir::RunDir;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::sync::watch;
 
 use crate::config::{Config, Fence};
 use crate::doctor::watchdog_flaw;
+use crate::reconciler::lease;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -26,7 +25,7 @@ pub async fn monitor(handle: Handle, config: Config, output: watch::Sender<Vec<P
         let problem = if config.fence.watchdog.is_none() || handle.servers().is_empty() {
             None
         } else {
-            match stage(&config).await {
+            match lease::status(&config.node.run_dir).await.ok().map(|status| status.stage) {
                 Some(Stage::Armed { terms, .. }) => {
                     let active = devices::watchdogs(Path::new(devices::CLASSES), terms.device_timeout_seconds());
                     of_armed_fence(host, &config.fence, &active)
@@ -46,14 +45,6 @@ pub async fn monitor(handle: Handle, config: Config, output: watch::Sender<Vec<P
         };
         output.send_replace(Vec::from_iter(problem));
         tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-}
-
-async fn stage(config: &Config) -> Option<Stage> {
-    let socket = RunDir::new(&config.node.run_dir).fence();
-    match tokio::task::spawn_blocking(move || send_request(&socket, &FenceRequest::Status)).await {
-        Ok(Ok(FenceReply::Status(status))) => Some(status.stage),
-        _ => None,
     }
 }
 

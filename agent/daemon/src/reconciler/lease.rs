@@ -86,20 +86,24 @@ struct LeaseRenewer {
 
 impl LeaseRenewer {
     async fn run(mut self) {
-        let mut throttle = LogThrottle::default();
+        let mut last_warning: Option<String> = None;
         loop {
             let delay = match self.step().await {
                 Ok(delay) => {
-                    throttle.reset();
+                    last_warning = None;
                     delay
                 }
                 Err(error) => {
                     let reason = blixard_sys::error_chain(&error);
                     // No warning while the lease is still held, because a retry may succeed in time.
-                    if self.held.borrow().epoch.is_none() {
-                        throttle.warn(&reason);
-                    } else {
+                    if self.held.borrow().epoch.is_some() {
                         tracing::debug!(error = reason, "lease renewal failed; retrying");
+                    } else if last_warning.as_ref() != Some(&reason) {
+                        tracing::warn!(
+                            error = reason,
+                            "VMs with automatic failover cannot currently start on this host"
+                        );
+                        last_warning = Some(reason);
                     }
                     if matches!(error, StepError::FenceRequest(_) | StepError::Unable(_)) {
                         FENCE_POLL_INTERVAL
@@ -233,24 +237,7 @@ pub(crate) enum StepError {
     Stopped,
 }
 
-/// Suppresses repeated warnings about the same lease error.
-#[derive(Default)]
-struct LogThrottle(Option<String>);
-
-impl LogThrottle {
-    fn warn(&mut self, error: &str) {
-        if self.0.as_deref() != Some(error) {
-            tracing::warn!(error, "VMs with automatic failover cannot currently start on this host");
-            self.0 = Some(error.to_owned());
-        }
-    }
-
-    fn reset(&mut self) {
-        self.0 = None;
-    }
-}
-
-async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
+pub(crate) async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
     match call_fence(run_dir, FenceRequest::Status).await.map_err(StepError::FenceRequest)? {
         fence::FenceReply::Status(status) => Ok(status),
         fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
