@@ -15,8 +15,8 @@ use blixard_cluster::transport::{
 };
 use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::command::{Command, NewNode};
-use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, RaftId, TrustAnchor};
-use serde::{Deserialize, Serialize};
+use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, RaftId, TrustAnchor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::config::Config;
 
@@ -26,8 +26,8 @@ pub const BOOTSTRAP_RAFT_ID: RaftId = RaftId(1);
 const SECRET_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const CREDENTIAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A member's persisted identity and role.
-#[derive(Debug, Clone)]
+/// A member's persisted identity and role. The fields and their order are a stored format.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Enrollment {
     pub identity: NodeIdentity,
     /// The Raft id of a server; `None` for a worker.
@@ -35,6 +35,7 @@ pub struct Enrollment {
     /// The most recent Raft id of this host. Raft ids are never reused.
     pub last_raft_id: RaftId,
     /// The last known servers, which are contacted before the state is available.
+    #[serde(serialize_with = "serialize_members", deserialize_with = "deserialize_members")]
     pub members: Directory,
     /// The cluster's first command, on the bootstrap host only.
     pub bootstrap_command: Option<Command>,
@@ -72,7 +73,7 @@ enum StoredEnrollment {
     Joining {
         key: Vec<u8>,
     },
-    Enrolled(Box<EnrollmentRecord>),
+    Enrolled(NodeName, Box<Enrollment>),
     /// Like `Joining`, for a former member of `cluster` in the given epoch.
     Rejoining {
         key: Vec<u8>,
@@ -86,22 +87,12 @@ impl StoredEnrollment {
         // Errors name only the Raft directory, because the volumes next to it should be kept.
         let path = || config.raft_dir();
         match postcard::from_bytes(bytes).map_err(|_| EnrollmentError::Decode { path: path() })? {
-            Self::Enrolled(record) if record.name != *config.name() => {
-                Err(EnrollmentError::OtherName { path: path(), kept: record.name.to_string() })
+            Self::Enrolled(name, _) if name != *config.name() => {
+                Err(EnrollmentError::OtherName { path: path(), kept: name.to_string() })
             }
             stored => Ok(stored),
         }
     }
-}
-
-#[derive(Serialize, Deserialize)]
-struct EnrollmentRecord {
-    name: blixard_core::types::NodeName,
-    identity: NodeIdentity,
-    raft: Option<RaftId>,
-    last_raft_id: RaftId,
-    members: Vec<(NodeId, Member)>,
-    bootstrap_command: Option<Command>,
 }
 
 impl Enrollment {
@@ -120,7 +111,7 @@ impl Enrollment {
     ) -> Result<Self, EnrollmentError> {
         let decode = |key: &[u8]| NodeKey::decode(key).map_err(EnrollmentError::Identity);
         let (key, was_in) = match stored.map(|bytes| StoredEnrollment::read(config, &bytes)).transpose()? {
-            Some(StoredEnrollment::Enrolled(record)) => return Ok(record.into_enrollment()),
+            Some(StoredEnrollment::Enrolled(_, enrollment)) => return Ok(*enrollment),
             Some(StoredEnrollment::Joining { key }) => (decode(&key)?, None),
             Some(StoredEnrollment::Rejoining { key, was_in, .. }) => (decode(&key)?, Some(was_in)),
             None => {
@@ -149,7 +140,7 @@ impl Enrollment {
     /// Fails if the record is unreadable or belongs to another host.
     pub fn decode(config: &Config, stored: &[u8]) -> Result<Option<Self>, EnrollmentError> {
         Ok(match StoredEnrollment::read(config, stored)? {
-            StoredEnrollment::Enrolled(record) => Some(record.into_enrollment()),
+            StoredEnrollment::Enrolled(_, enrollment) => Some(*enrollment),
             StoredEnrollment::Joining { .. } | StoredEnrollment::Rejoining { .. } => None,
         })
     }
@@ -169,7 +160,7 @@ impl Enrollment {
     /// Returns the cluster that a stored record is enrolled in or rejoining; `None` if it is joining or unreadable.
     pub fn stored_cluster(stored: &[u8]) -> Option<ClusterId> {
         match postcard::from_bytes(stored).ok()? {
-            StoredEnrollment::Enrolled(record) => Some(record.identity.cluster),
+            StoredEnrollment::Enrolled(_, enrollment) => Some(enrollment.identity.cluster),
             StoredEnrollment::Rejoining { cluster, .. } => Some(cluster),
             StoredEnrollment::Joining { .. } => None,
         }
@@ -185,7 +176,7 @@ impl Enrollment {
 
     /// Encodes the enrollment for the store.
     pub fn encode(&self, config: &Config) -> Vec<u8> {
-        encode(&StoredEnrollment::Enrolled(Box::new(EnrollmentRecord::new(config, self))))
+        encode(&StoredEnrollment::Enrolled(config.name().clone(), Box::new(self.clone())))
     }
 
     /// Returns this enrollment as a server with the Raft id `raft`.
@@ -203,7 +194,7 @@ impl Enrollment {
     /// Decodes a stored enrollment without validation. Returns `None` if it is incomplete or unreadable.
     pub fn decode_unchecked(stored: &[u8]) -> Option<Self> {
         match postcard::from_bytes(stored).ok()? {
-            StoredEnrollment::Enrolled(record) => Some(record.into_enrollment()),
+            StoredEnrollment::Enrolled(_, enrollment) => Some(*enrollment),
             StoredEnrollment::Joining { .. } | StoredEnrollment::Rejoining { .. } => None,
         }
     }
@@ -378,28 +369,12 @@ impl From<Joined> for Enrollment {
     }
 }
 
-impl EnrollmentRecord {
-    fn new(config: &Config, enrollment: &Enrollment) -> Self {
-        Self {
-            name: config.name().clone(),
-            identity: enrollment.identity.clone(),
-            raft: enrollment.raft,
-            last_raft_id: enrollment.last_raft_id,
-            members: enrollment.members.members().map(|(node, member)| (node, member.clone())).collect(),
-            bootstrap_command: enrollment.bootstrap_command.clone(),
-        }
-    }
+fn serialize_members<S: Serializer>(directory: &Directory, serializer: S) -> Result<S::Ok, S::Error> {
+    directory.members().collect::<Vec<_>>().serialize(serializer)
+}
 
-    fn into_enrollment(self) -> Enrollment {
-        let members = Directory::of(self.members);
-        Enrollment {
-            identity: self.identity,
-            raft: self.raft,
-            last_raft_id: self.last_raft_id,
-            members,
-            bootstrap_command: self.bootstrap_command,
-        }
-    }
+fn deserialize_members<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Directory, D::Error> {
+    Vec::<(NodeId, Member)>::deserialize(deserializer).map(Directory::of)
 }
 
 fn encode(stored: &StoredEnrollment) -> Vec<u8> {
