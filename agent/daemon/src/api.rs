@@ -235,10 +235,9 @@ impl Service {
     }
 
     async fn find_node(&self, name: &str) -> Result<NodeId, Status> {
-        let name: NodeName = name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
+        let name: NodeName = parse(name)?;
         self.await_fresh(proto::Freshness::Linearizable).await?;
-        let node = self.read(|state, _| state.node_named(&name).map(|(node, _)| node))?;
-        node.ok_or_else(|| unknown_host(&name))
+        self.read(|state, _| node_named(state, &name))?
     }
 
     async fn change(&self, command: Command) -> Result<u64, Status> {
@@ -292,8 +291,11 @@ async fn in_background<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(format!("the request failed: {error}")))?
 }
 
-fn unknown_host(name: &NodeName) -> Status {
-    Status::not_found(format!("host {name} not found; hint: run `blixard node ls` to list the hosts"))
+fn node_named(state: &State, name: &NodeName) -> Result<NodeId, Status> {
+    let node = state.node_named(name).map(|(node, _)| node);
+    node.ok_or_else(|| {
+        Status::not_found(format!("host {name} not found; hint: run `blixard node ls` to list the hosts"))
+    })
 }
 
 /// Parses a name or id from a request.

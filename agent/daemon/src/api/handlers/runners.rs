@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::host_loss::takeovers;
 use super::host_reports::{HostReports, booted_runner};
-use crate::api::{Service, parse, unknown_host};
+use crate::api::{Service, node_named, parse};
 
 /// An instance has up to four runners: the declared one, the one that it runs, the one before its update, and the booted one.
 pub(crate) const MAX_TRACKED_INSTANCES: usize = limits::EXAMINED_RUNNERS.max / 4;
@@ -33,8 +33,7 @@ impl Service {
         request: proto::ListGuestRunnersRequest,
     ) -> Result<proto::ListGuestRunnersReply, Status> {
         let host: NodeName = parse(&request.host)?;
-        let found = self.read(|state, _| state.node_named(&host).map(|(node, _)| node))?;
-        let node = found.ok_or_else(|| unknown_host(&host))?;
+        let node = self.read(|state, _| node_named(state, &host))??;
         let is_tracked = self.read(|state, _| state.instances().len() <= MAX_TRACKED_INSTANCES)?;
         let kept = if request.omits_runners && is_tracked {
             Kept::Takeovers(takeovers(&self.handle()?, &self.survival, node).await?)

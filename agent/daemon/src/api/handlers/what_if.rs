@@ -8,7 +8,7 @@ use blixard_core::limits;
 use blixard_core::predict::forecast::{Drain, Forecast, ForecastError, drain_plan};
 use blixard_core::schedule::{Relocation, breaks_quorum, rebalance};
 use blixard_core::state::State;
-use blixard_core::types::{NodeId, NodeName, NodeRole, Resources};
+use blixard_core::types::{NodeName, NodeRole, Resources};
 use blixard_proto::api as proto;
 use blixard_proto::api::what_if_request::Change;
 use tonic::Status;
@@ -16,7 +16,7 @@ use tonic::Status;
 use super::manifests::parse_manifest;
 use crate::api::view::unknowns::{self, Unknowns};
 use crate::api::view::{forecast, survival};
-use crate::api::{Service, check_size, parse, unknown_host};
+use crate::api::{Service, check_size, node_named, parse};
 
 impl Service {
     pub(crate) async fn analyse(&self, request: proto::WhatIfRequest) -> Result<proto::WhatIfReply, Status> {
@@ -61,7 +61,7 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
     match change {
         Change::Lose(proto::HostNames { names }) => {
             check_size(limits::DECLARED_HOSTS, "lose", names.len())?;
-            let lost = names.iter().map(|name| find(state, name)).collect::<Result<BTreeSet<_>, _>>()?;
+            let lost = names.iter().map(|name| node_named(state, &parse(name)?)).collect::<Result<BTreeSet<_>, _>>()?;
             if breaks_quorum(state, &voters, |node| lost.contains(&node)) {
                 return Ok(proto::WhatIfReply {
                     plan: Some(forecast::without_quorum(state, |node| lost.contains(&node))),
@@ -71,7 +71,7 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
             is_frozen = future.lose(&lost);
         }
         Change::Drain(name) => {
-            let node = find(state, &name)?;
+            let node = node_named(state, &parse(&name)?)?;
             future = drain_plan(&future, &Drain::of(node)).map_err(failure)?.future;
             if !state.is_alive(node) {
                 future.lose(&[node].into());
@@ -107,14 +107,9 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
     Ok(proto::WhatIfReply { plan: Some(plan), survival: Some(survival) })
 }
 
-fn find(state: &State, name: &str) -> Result<NodeId, Status> {
-    let name: NodeName = parse(name)?;
-    state.node_named(&name).map(|(node, _)| node).ok_or_else(|| unknown_host(&name))
-}
-
 /// Returns a host like an existing one, by default that with the most memory, with the request's changes.
 fn new_host(state: &State, host: proto::NewHost) -> Result<NodeInfo, Status> {
-    let like = if host.like.is_empty() { None } else { Some(find(state, &host.like)?) };
+    let like = if host.like.is_empty() { None } else { Some(node_named(state, &parse(&host.like)?)?) };
     let models = state.nodes().iter().filter(|(node, _)| like.is_none_or(|like| like == **node));
     let model =
         models.rev().filter_map(|(_, member)| member.info.as_ref()).max_by_key(|info| info.resources.memory_mib);

@@ -480,7 +480,7 @@ impl Planner<'_> {
 /// Returns the hosts that would reboot, in order. While a rolling reboot is in progress or halted, these are its
 /// current and pending hosts and those in `requested`.
 pub fn reboot_order(state: &State, raft_status: &RaftStatus, requested: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    let leader = Voters::new(state, raft_status).leader;
+    let leader = raft_status.leader.and_then(|raft| state.node_of_raft(raft)).map(|(node, _)| node);
     let mut hosts = requested.clone();
     let reboots = state.rolling_reboot();
     match reboots {

@@ -11,7 +11,7 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::redundancy::{self, Servers};
-use super::surviving_copies::safe_step_on;
+use super::surviving_copies::{has_only_current_volumes, safe_step_on};
 use super::{absent_names, failover, maintenance, renewal_label, secret, volumes};
 
 pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<Problem> {
@@ -53,9 +53,7 @@ fn servers(state: &State, raft_status: &RaftStatus) -> Servers {
 fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
     let name = &node.name;
     let has_volumes = |directory: &VolumeDirectory| {
-        let Ok(id) = directory.name.parse() else { return false };
-        let home = state.volumes_on(&id).or_else(|| Some(state.retained_volumes(&id)?.node));
-        home == Some(NodeId(node.id)) && !state.has_current_copy(&id)
+        directory.name.parse().is_ok_and(|id| has_only_current_volumes(state, NodeId(node.id), &id))
     };
     let remove = if let Some(step) = safe_step_on(state, NodeId(node.id)) {
         format!("`blixard node remove {name} --dead` (first, {step})")

@@ -31,14 +31,16 @@ pub fn safe_step(state: &State, id: &InstanceId) -> Option<String> {
     })
 }
 
+/// Returns whether `node` has the volumes of an instance, and no other host has a current copy.
+pub fn has_only_current_volumes(state: &State, node: NodeId, id: &InstanceId) -> bool {
+    state.volumes_on(id).or_else(|| Some(state.retained_volumes(id)?.node)) == Some(node) && !state.has_current_copy(id)
+}
+
 /// Returns the [`safe_step`] of the first instance with volumes on `node` that has one.
 pub fn safe_step_on(state: &State, node: NodeId) -> Option<String> {
     let reported = state.directories_on(node).iter().filter_map(|directory| directory.name.parse().ok());
-    let is_home = |id: &InstanceId| {
-        state.volumes_on(id).or_else(|| Some(state.retained_volumes(id)?.node)) == Some(node)
-            && !state.has_current_copy(id)
-    };
-    let mut lost = reported.chain(state.copies_on(node).cloned()).filter(is_home);
+    let mut lost =
+        reported.chain(state.copies_on(node).cloned()).filter(|id| has_only_current_volumes(state, node, id));
     lost.find_map(|id| Some(format!("{id} has a copy on another host: {}", safe_step(state, &id)?)))
 }
 

@@ -1,8 +1,11 @@
 //! Warnings about operations that take the quorum away or leave no server to spare.
 
 use blixard_cluster::server::RaftStatus;
+use blixard_core::schedule::breaks_quorum;
 use blixard_core::state::State;
 use blixard_core::types::NodeId;
+
+use crate::api::view::survival;
 
 /// What the loss of the quorum means to a user.
 const EFFECT: &str =
@@ -12,14 +15,11 @@ const EFFECT: &str =
 pub struct Voters<'a> {
     state: &'a State,
     nodes: Vec<NodeId>,
-    pub leader: Option<NodeId>,
 }
 
 impl<'a> Voters<'a> {
     pub fn new(state: &'a State, raft_status: &RaftStatus) -> Self {
-        let node = |raft| state.node_of_raft(raft).map(|(node, _)| node);
-        let nodes = raft_status.voters.iter().copied().filter_map(node).collect();
-        Self { state, nodes, leader: raft_status.leader.and_then(node) }
+        Self { state, nodes: survival::voters(state, raft_status) }
     }
 
     /// Warns if the quorum needs a host that is drained, which is usually done in order to shut it down.
@@ -42,7 +42,7 @@ impl<'a> Voters<'a> {
     /// Warns if a removal leaves no server to spare. One that leaves no quorum is refused.
     pub fn removal_warning(&self, node: NodeId) -> Option<String> {
         let left = self.nodes.len().checked_sub(1)?;
-        let reachable = self.reachable_except(node);
+        let reachable = self.nodes.iter().filter(|other| **other != node && self.state.is_alive(**other)).count();
         (self.nodes.contains(&node) && reachable == left / 2 + 1).then(|| {
             format!(
                 "without {}, the loss of one more server takes the quorum away (reachable servers: {reachable} of \
@@ -54,11 +54,7 @@ impl<'a> Voters<'a> {
 
     /// Returns whether the other servers have no quorum without `node`.
     fn is_needed(&self, node: NodeId) -> bool {
-        self.nodes.contains(&node) && self.state.is_alive(node) && self.reachable_except(node) <= self.nodes.len() / 2
-    }
-
-    fn reachable_except(&self, node: NodeId) -> usize {
-        self.nodes.iter().filter(|other| **other != node && self.state.is_alive(**other)).count()
+        self.state.is_alive(node) && breaks_quorum(self.state, &self.nodes, |other| other == node)
     }
 
     fn count(&self) -> String {
