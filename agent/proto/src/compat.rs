@@ -41,12 +41,17 @@ impl Problem {
     /// Returns the problem of an instance whose backups with these `names` are damaged.
     pub fn damaged_backups(instance: &str, location: &str, names: &str, hint: String) -> Self {
         let message = format!("{instance} has damaged backups in {location}: {names}");
-        Self::new(ProblemCode::BackupDamaged, Subject::Instance(instance), message, hint)
+        let problem = Self::new(ProblemCode::BackupDamaged, Subject::Instance(instance), message, hint);
+        Self { resource: location.to_owned(), ..problem }
     }
 
     /// Returns whether this is one of [`Self::damaged_backups`] at `location`.
     pub fn is_damage_in(&self, location: &str) -> bool {
-        self.code == ProblemCode::BackupDamaged.as_str() && self.message.contains(&format!(" in {location}: "))
+        let is_there = match self.resource.as_str() {
+            "" => self.message.contains(&format!(" in {location}: ")),
+            resource => resource == location,
+        };
+        self.code == ProblemCode::BackupDamaged.as_str() && is_there
     }
 }
 
@@ -73,6 +78,16 @@ pub fn is_outdated_agent(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_location_of_damage_is_its_resource_or_else_in_the_released_wording() {
+        let problem = Problem::damaged_backups("db-0", "/backups", "first", String::new());
+        let reworded = Problem { message: "reworded in /other: ".to_owned(), ..problem.clone() };
+        let released = Problem { resource: String::new(), ..problem };
+        for problem in [reworded, released] {
+            assert!(problem.is_damage_in("/backups") && !problem.is_damage_in("/other"), "{problem:?}");
+        }
+    }
 
     #[test]
     fn the_placement_field_takes_precedence_over_the_released_wording() {
