@@ -14,8 +14,9 @@ use blixard_proto::api as proto;
 use clap::{Arg, ArgAction, Args as _, Command, FromArgMatches as _};
 use clap_complete::Shell;
 
+use crate::client::lookup::status_at;
 use crate::client::remote::RemoteArgs;
-use crate::client::{Route, SOCKET, connect};
+use crate::client::{Route, SOCKET};
 
 /// Maximum time for which a completion blocks the shell.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,11 +65,7 @@ fn look_up(request: &Request) -> Option<String> {
     let global = RemoteArgs::from_arg_matches(&global.try_get_matches_from(&request.global_options).ok()?).ok()?;
     Route { remote: global.remote(), trace: None }.install();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let status = runtime.block_on(async {
-        let mut client = connect(&request.socket).await.ok()?;
-        client.status(proto::StatusRequest { freshness: proto::Freshness::Stale.into() }).await.ok()
-    });
-    let status = status?.into_inner();
+    let status = runtime.block_on(status_at(&request.socket, proto::Freshness::Stale)).ok()?;
     let vms = status.instances.iter().map(|instance| &instance.vm);
     let instances = status.instances.iter().map(|instance| &instance.name);
     let names: BTreeSet<_> = match request.names {

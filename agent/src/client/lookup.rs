@@ -1,4 +1,6 @@
-//! Looks up the cluster status, and instances by name.
+//! Looks up the cluster status, the volumes, and instances by name.
+
+use std::path::Path;
 
 use blixard_proto::api as proto;
 
@@ -6,11 +8,24 @@ use crate::client::{Client, connect};
 use crate::error::CliError;
 use crate::options::ReadOptions;
 
+pub async fn read_status(client: &mut Client, freshness: proto::Freshness) -> Result<proto::StatusReply, CliError> {
+    let request = proto::StatusRequest { freshness: freshness.into() };
+    Ok(client.status(request).await.map_err(CliError::Rpc)?.into_inner())
+}
+
+/// Like [`read_status`], on a connection of its own.
+pub async fn status_at(socket: &Path, freshness: proto::Freshness) -> Result<proto::StatusReply, CliError> {
+    read_status(&mut connect(socket).await.map_err(CliError::Connect)?, freshness).await
+}
+
 pub async fn get_status(options: &ReadOptions) -> Result<proto::StatusReply, CliError> {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: options.freshness().into() };
-    let reply = client.status(request).await.map_err(CliError::Rpc)?;
-    Ok(reply.into_inner())
+    status_at(options.path(), options.freshness()).await
+}
+
+pub async fn volumes_at(socket: &Path, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, CliError> {
+    let mut client = connect(socket).await.map_err(CliError::Connect)?;
+    let request = proto::ListVolumesRequest { freshness: freshness.into() };
+    Ok(client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes)
 }
 
 /// Returns the instance called `name`, or else all instances of the VM called `name`. A name such as `web-0` can be both,
@@ -28,9 +43,7 @@ pub async fn find(
     name: &str,
     freshness: proto::Freshness,
 ) -> Result<Vec<proto::Instance>, CliError> {
-    let request = proto::StatusRequest { freshness: freshness.into() };
-    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
-    named(status.instances, name)
+    named(read_status(client, freshness).await?.instances, name)
 }
 
 /// Returns the instance called `name`, or the only instance of the VM called `name`.

@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::ssh::session::Session;
 use crate::client::connect;
-use crate::client::lookup::only_instance;
+use crate::client::lookup::{only_instance, read_status};
 use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 
@@ -46,8 +46,7 @@ impl<'a> GuestPath<'a> {
 pub async fn cp(args: &CpArgs) -> CliResult {
     let CpArgs { source, destination, recursive, port, socket } = args;
     let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
-    let instances = client.status(request).await.map_err(CliError::Rpc)?.into_inner().instances;
+    let instances = read_status(&mut client, proto::Freshness::Stale).await?.instances;
     // A local file name may contain a colon, so only the name of an existing VM makes a path remote.
     let exists = |guest: &GuestPath<'_>| instances.iter().any(|one| one.vm == guest.name || one.name == guest.name);
     let parsed = [GuestPath::parse(source), GuestPath::parse(destination)];

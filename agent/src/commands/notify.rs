@@ -13,6 +13,7 @@ use futures_util::stream::{self, StreamExt as _};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::client::lookup::read_status;
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
@@ -73,8 +74,7 @@ struct Delivery<'a> {
 
 pub async fn run(NotifyCommand::Test(args): NotifyCommand) -> CliResult {
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
-    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
+    let status = read_status(&mut client, proto::Freshness::Stale).await?;
     let senders = senders(&args, &status)?;
     let compares = args.hosts.is_empty();
     let others = status.nodes.iter().filter(|node| compares && !senders.contains(node.name.as_str()));

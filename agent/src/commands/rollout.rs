@@ -8,6 +8,7 @@ use blixard_proto::api::plan_operation_request::Operation;
 use clap::Subcommand;
 
 use crate::client::connect;
+use crate::client::lookup::read_status;
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::LiveOptions;
@@ -84,8 +85,7 @@ pub async fn reboot(
     };
     plan.check_support(with_volumes, live)?;
     request.accepted_downtime = plan.accepted_downtime();
-    let status = client.status(proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() }).await;
-    let outcome = outcome(&request.nodes, status.map_err(CliError::Rpc)?.into_inner().reboots);
+    let outcome = outcome(&request.nodes, read_status(&mut client, proto::Freshness::Linearizable).await?.reboots);
     client.begin_reboots(request).await.map_err(CliError::Rpc)?;
     options.output.print_message(&format!("{outcome}; run `blixard status` to see its progress"))
 }

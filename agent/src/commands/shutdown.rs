@@ -10,6 +10,7 @@ use blixard_sys::amounts::count;
 use clap::Args;
 
 use crate::client::connect;
+use crate::client::lookup::read_status;
 use crate::client::wait::{WaitState, watch};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
@@ -43,8 +44,7 @@ pub async fn shutdown(args: &ShutdownArgs) -> CliResult {
         client.shut_down_cluster(request).await.map_err(CliError::Rpc)?;
         return options.output.print_message("the shutdown is cancelled");
     }
-    let freshness = proto::Freshness::Linearizable.into();
-    let status = client.status(proto::StatusRequest { freshness }).await.map_err(CliError::Rpc)?.into_inner();
+    let status = read_status(&mut client, proto::Freshness::Linearizable).await?;
     if !status.cluster.as_ref().is_some_and(|cluster| cluster.confirmed) {
         return Err(CliError::Rpc(tonic::Status::unavailable(
             "cannot shut down the cluster: it has no quorum\n\

@@ -14,6 +14,7 @@ use futures_util::stream::{self, StreamExt as _};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use crate::client::lookup::read_status;
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::Socket;
@@ -174,8 +175,7 @@ pub async fn cpu_millis(client: &mut Client) -> Result<Vec<(String, u32)>, CliEr
 }
 
 async fn sample(client: &mut Client) -> Result<Sample, CliError> {
-    let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
-    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
+    let status = read_status(client, proto::Freshness::Stale).await?;
     let mut requests = JoinSet::new();
     for node in status.nodes {
         let mut client = client.clone();

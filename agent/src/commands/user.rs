@@ -21,6 +21,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::events::format_time;
+use crate::client::lookup::read_status;
 use crate::client::remote::{HOST_CONFIG, PORT, Remote, hosts_line};
 use crate::client::{Route, connect};
 use crate::error::{CliError, CliResult};
@@ -109,7 +110,7 @@ async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) ->
     let vms = vm_limit(role, &vms)?;
     let is_limited = !vms.is_empty();
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let status = client.status(proto::StatusRequest::default()).await.map_err(CliError::Rpc)?.into_inner();
+    let status = read_status(&mut client, proto::Freshness::Linearizable).await?;
     let cluster = status.cluster.unwrap_or_default().authority.parse();
     let cluster = cluster
         .map_err(|_| CliError::Rpc(Status::unavailable("the cluster is still bootstrapping\nhint: try again")))?;

@@ -26,7 +26,7 @@ use move_instance::{MoveArgs, move_all};
 use super::volume::adopt::{AdoptArgs, adopt};
 use super::{logs, ssh, volume};
 use crate::client::follow::run_until_stdout_closed;
-use crate::client::lookup::{find, get_status, named};
+use crate::client::lookup::{find, get_status, named, volumes_at};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
@@ -289,9 +289,7 @@ async fn used_volumes(options: &ReadOptions, named: &[proto::Instance]) -> Resul
     if named.iter().all(|instance| instance.volumes_host.is_empty()) {
         return Ok(Vec::new());
     }
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ListVolumesRequest { freshness: proto::Freshness::Stale.into() };
-    let mut volumes = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
+    let mut volumes = volumes_at(options.path(), proto::Freshness::Stale).await?;
     volumes.retain(|volumes| volumes.state() == Some(VolumeState::Used));
     Ok(volumes)
 }

@@ -22,7 +22,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::VolumeState;
 use clap::Subcommand;
 
-use crate::client::connect;
+use crate::client::lookup::volumes_at;
 use crate::error::{CliError, CliResult};
 use crate::options::{ReadOptions, WaitOnRequest, WriteOptions};
 use crate::output::stdout::print;
@@ -247,26 +247,14 @@ pub async fn run(command: VolumeCommand) -> CliResult {
 }
 
 pub async fn list(options: &ReadOptions) -> CliResult {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ListVolumesRequest { freshness: options.freshness().into() };
-    let volumes = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
+    let volumes = volumes_at(options.path(), options.freshness()).await?;
     print(&if options.output.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
 }
 
 /// Returns the cluster's volumes, except abandoned ones and other copies.
 async fn list_volumes(options: &WriteOptions, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, CliError> {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ListVolumesRequest { freshness: freshness.into() };
-    let mut known = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
+    let mut known = volumes_at(options.path(), freshness).await?;
     known.retain(|volumes| volumes.state() != Some(VolumeState::Abandoned) && !volumes.is_copy());
-    Ok(known)
-}
-
-/// Returns the cluster's records of an instance's volumes.
-async fn volumes_of(options: &WriteOptions, instance: &InstanceId) -> Result<Vec<proto::Volumes>, CliError> {
-    let mut known = list_volumes(options, proto::Freshness::Linearizable).await?;
-    let name = instance.to_string();
-    known.retain(|volumes| volumes.instance == name);
     Ok(known)
 }
 
@@ -274,7 +262,8 @@ async fn volumes_of(options: &WriteOptions, instance: &InstanceId) -> Result<Vec
 async fn wait_until_reported(options: &WriteOptions, instance: &InstanceId, own: &NodeName) -> Result<bool, CliError> {
     options.output.print_progress("waiting for the agent to report the volume\n")?;
     let begun = Instant::now();
-    while !volumes_of(options, instance).await?.iter().any(|volumes| volumes.node == own.as_str()) {
+    let is_own = |volumes: &proto::Volumes| volumes.instance == instance.to_string() && volumes.node == own.as_str();
+    while !list_volumes(options, proto::Freshness::Linearizable).await?.iter().any(is_own) {
         if begun.elapsed() > REPORT_TIMEOUT {
             return Ok(false);
         }

@@ -9,6 +9,7 @@ use blixard_proto::api as proto;
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::client::Client;
+use crate::client::lookup::read_status;
 use crate::error::{CliError, CliResult};
 use crate::options::OutputFormat;
 use crate::output::error::ErrorReport;
@@ -81,7 +82,7 @@ impl Batch {
 /// Returns `names` without repetitions. Fails if there are several, and one is not a VM.
 pub(super) async fn checked_vms(client: &mut Client, names: &[VmName]) -> Result<Vec<VmName>, CliError> {
     if names.len() > 1 {
-        let instances = instances(client).await?;
+        let instances = read_status(client, proto::Freshness::Linearizable).await?.instances;
         require_all(names.iter().map(VmName::as_str), |name| instances.iter().any(|one| one.vm == name))?;
     }
     let mut seen = BTreeSet::new();
@@ -93,7 +94,7 @@ pub(super) async fn checked_names(client: &mut Client, names: &[String]) -> Resu
     if names.len() == 1 {
         return Ok(names.to_vec());
     }
-    let instances = instances(client).await?;
+    let instances = read_status(client, proto::Freshness::Linearizable).await?.instances;
     let exists = |name: &str| instances.iter().any(|one| one.vm == name || one.name == name);
     require_all(names.iter().map(String::as_str), exists)?;
     let is_covered = |name: &String| {
@@ -102,11 +103,6 @@ pub(super) async fn checked_names(client: &mut Client, names: &[String]) -> Resu
     };
     let mut seen = BTreeSet::new();
     Ok(names.iter().filter(|name| !is_covered(name) && seen.insert(*name)).cloned().collect())
-}
-
-async fn instances(client: &mut Client) -> Result<Vec<proto::Instance>, CliError> {
-    let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
-    Ok(client.status(request).await.map_err(CliError::Rpc)?.into_inner().instances)
 }
 
 fn require_all<'a>(mut names: impl Iterator<Item = &'a str>, exists: impl Fn(&str) -> bool) -> Result<(), CliError> {

@@ -16,6 +16,7 @@ use clap::Args;
 use super::meter::with_meter;
 use super::{BOOT_DISK, wait_until_reported};
 use crate::client::connect;
+use crate::client::lookup::status_at;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 use crate::values::size_mib;
@@ -103,9 +104,7 @@ pub async fn import(args: &ImportArgs) -> CliResult {
 /// A VM with `image` may be declared before its disks are imported. Its first placement then ties it to a host.
 async fn ensure_importable(args: &ImportArgs, instance: &InstanceId, own: &NodeName) -> Result<(), CliError> {
     if args.whole_disk {
-        let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
-        let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
-        let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
+        let status = status_at(args.options.path(), proto::Freshness::Linearizable).await?;
         let shown = status.instances.into_iter().find(|shown| shown.name == instance.to_string()).unwrap_or_default();
         if !shown.node.is_empty() {
             return Err(CliError::Import(ImportError::Placed(instance.clone())));

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::request::{failure, follow};
+use crate::client::lookup::read_status;
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::{WaitOnRequest, WriteOptions};
@@ -15,8 +16,7 @@ use crate::output::volumes::{self, job_json};
 
 /// Returns the jobs of all reachable hosts, oldest first. Other hosts are named on standard error.
 async fn all_jobs(client: &mut Client) -> Result<Vec<proto::VolumeJob>, CliError> {
-    let status = client.status(proto::StatusRequest { freshness: Freshness::Stale.into() }).await;
-    let hosts = status.map_err(CliError::Rpc)?.into_inner().nodes;
+    let hosts = read_status(client, Freshness::Stale).await?.nodes;
     let ask = |host: &proto::Node| {
         let mut client = client.clone();
         let is_alive = host.alive;

@@ -18,6 +18,7 @@ use clap::builder::PossibleValuesParser;
 
 use super::list_volumes;
 use super::meter::{Meter, REFRESH_INTERVAL, run_job};
+use crate::client::lookup::status_at;
 use crate::client::{Client, HEADERS, connect};
 use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult, NotLocal};
@@ -291,9 +292,7 @@ impl Place {
 
 /// Returns the status without a quorum, which backups must not need.
 pub async fn stale_status(options: &WriteOptions) -> Result<proto::StatusReply, CliError> {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let status = client.status(proto::StatusRequest { freshness: Freshness::Stale.into() }).await;
-    Ok(status.map_err(CliError::Rpc)?.into_inner())
+    status_at(options.path(), Freshness::Stale).await
 }
 
 /// Returns the only request, for a command that changes one instance.

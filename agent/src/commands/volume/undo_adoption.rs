@@ -8,7 +8,7 @@ use blixard_host::import::adopt::source::SourceName;
 use blixard_host::volumes::VolumeDir;
 use blixard_proto::api as proto;
 
-use crate::client::connect;
+use crate::client::lookup::status_at;
 use crate::error::{CliError, CliResult};
 use crate::manifest_file::read_manifest;
 use crate::options::WriteOptions;
@@ -24,9 +24,7 @@ pub async fn undo(source: &SourceName, config: &Config, options: &WriteOptions) 
     {
         return Err(CliError::Adopt(AdoptError::StillDeclared(vm)));
     }
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
-    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
+    let status = status_at(options.path(), proto::Freshness::Linearizable).await?;
     ensure_absent(&status, vm).and_then(|()| record.remove()).map_err(CliError::Adopt)?;
     options.output.print_message(&format!(
         "microvm.nix may start {name} again, with its data as of the adoption: `systemctl start microvm@{name}`\n\
