@@ -49,21 +49,14 @@ pub struct LogsArgs {
     socket: Socket,
 }
 
-/// The JSON format of a line. It is stable: fields are added, never renamed or removed.
-#[derive(Serialize)]
-struct Line<'a> {
-    at: u64,
-    instance: &'a str,
-    node: &'a str,
-    text: &'a str,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// A line from one host. Its JSON format is stable: fields are added, never renamed or removed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct HostLine {
     /// Unix time in microseconds.
     at: u64,
-    host: String,
     instance: String,
+    #[serde(rename = "node")]
+    host: String,
     text: String,
 }
 
@@ -216,7 +209,7 @@ async fn read_once(
         let host = &request.host;
         let written = |line: proto::LogLine| {
             let proto::LogLine { at, instance, text, .. } = line;
-            HostLine { at, host: host.clone(), instance, text }
+            HostLine { at, instance, host: host.clone(), text }
         };
         if updates.send(LogUpdate::Lines(reply.lines.into_iter().map(written).collect())).await.is_err() {
             return Ok(());
@@ -333,8 +326,7 @@ impl HostLine {
     fn show(&self, as_json: bool) -> String {
         let Self { at, host: node, instance, text } = self;
         if as_json {
-            let line = Line { at: *at, instance, node, text };
-            return serde_json::to_string(&line).expect("strings and numbers always serialize") + "\n";
+            return serde_json::to_string(self).expect("strings and numbers always serialize") + "\n";
         }
         let millis = at / 1000;
         let second = format_time(millis);

@@ -179,8 +179,8 @@ pub async fn run(command: TaskCommand) -> CliResult {
             let newest = if all { 0 } else { DEFAULT_LIST_LIMIT };
             let request =
                 proto::ListTasksRequest { freshness: options.freshness().into(), newest, ..Default::default() };
-            let reply = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner();
-            print(&if options.output.json { json::tasks(reply.tasks) } else { text::tasks(&reply, current_style()) })
+            let tasks = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().tasks;
+            print(&if options.output.json { json::tasks(tasks) } else { text::tasks(&tasks, current_style()) })
         }
         TaskCommand::Show { task, options } => {
             let task = find_with(&mut client, &task, options.freshness()).await?;
@@ -213,11 +213,8 @@ pub async fn run(command: TaskCommand) -> CliResult {
 
 /// Renders a task's row of `task ls`, followed by its resources.
 fn details(task: proto::Task) -> String {
-    let cpus = task.cpus;
-    let memory_mib = task.memory_mib;
-    let mut reply = proto::ListTasksReply::default();
-    reply.tasks.push(task);
-    format!("{}\ncpus    {cpus}\nmemory  {memory_mib} MiB\n", text::tasks(&reply, current_style()))
+    let proto::Task { cpus, memory_mib, .. } = task;
+    format!("{}\ncpus    {cpus}\nmemory  {memory_mib} MiB\n", text::tasks(&[task], current_style()))
 }
 
 /// Returns the task with this ID, or the newest task with this name.

@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_proto::api as proto;
 use serde::Serialize;
-
-mod task;
-
-pub use task::{task_log_line, tasks};
+use serde_json::json;
 
 use crate::output::usage::InstanceDetails;
 
@@ -144,7 +141,7 @@ struct Upgrade {
 
 impl From<proto::Upgrade> for Upgrade {
     fn from(proto::Upgrade { level, waits_for, rises_at }: proto::Upgrade) -> Self {
-        Self { level, waits_for, rises_at: (rises_at != 0).then_some(rises_at) }
+        Self { level, waits_for, rises_at: positive(rises_at) }
     }
 }
 
@@ -281,7 +278,7 @@ pub fn vms(instances: Vec<proto::Instance>, details: Vec<InstanceDetails>) -> St
         }
     };
     let vms: Vec<_> = instances.into_iter().zip(details).map(measured).collect();
-    line_of(&serde_json::json!({ "vms": vms }))
+    line_of(&json!({ "vms": vms }))
 }
 
 #[derive(Serialize)]
@@ -316,11 +313,11 @@ impl From<proto::StatusReply> for Status {
                 confirmed: cluster.confirmed,
                 feature_level: cluster.feature_level,
                 upgrade: cluster.upgrade.map(Upgrade::from),
-                checked_at: (cluster.checked_at != 0).then_some(cluster.checked_at),
+                checked_at: positive(cluster.checked_at),
                 checked_equal: cluster.checked_equal,
                 epoch: cluster.epoch,
-                renewal: (!cluster.renewal.is_empty()).then_some(cluster.renewal),
-                renewed_at: (cluster.renewed_at != 0).then_some(cluster.renewed_at),
+                renewal: some(cluster.renewal),
+                renewed_at: positive(cluster.renewed_at),
                 certificate_expires: cluster.certificate_expires,
                 takeover: cluster.takeover,
             },
@@ -359,7 +356,7 @@ impl From<proto::Node> for Node {
             availability: node.availability,
             held: node.held,
             lease: node.lease,
-            no_fence: Some(worker.no_fence).filter(|why| !why.is_empty()),
+            no_fence: some(worker.no_fence),
             epoch: node.epoch,
         }
     }
@@ -373,11 +370,11 @@ impl From<proto::Instance> for Vm {
             instance: instance.name,
             state: instance.state,
             node: some(instance.node),
-            since: (instance.since != 0).then_some(instance.since),
+            since: positive(instance.since),
             restarts: instance.restarts,
             suspensions: instance.suspensions,
             fence_kills: instance.fence_kills,
-            suspended_until: (instance.suspended_until != 0).then_some(instance.suspended_until),
+            suspended_until: positive(instance.suspended_until),
             reason: some(instance.reason),
             generation: instance.generation,
             runner: instance.runner,
@@ -405,57 +402,39 @@ impl From<proto::Held> for PendingManifest {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Volumes {
-    directory: String,
-    instance: String,
-    node: String,
-    /// used, kept, unused, given-up, standby or superseded.
-    state: String,
-    /// Time of the last backup; 0 if there is none.
-    backed_up: u64,
-    #[serde(rename = "sizeMiB")]
-    size_mib: Option<u64>,
-    set_aside: Option<SetAside>,
-}
-
-#[derive(Serialize)]
-struct SetAside {
-    at: u64,
-    reason: String,
-    unclean: bool,
-}
-
 /// Renders the volumes of all nodes.
 pub fn volumes(volumes: Vec<proto::Volumes>) -> String {
-    let of = |proto::Volumes { node, directory, instance, state, backed_up, size_mib, set_aside, .. }| Volumes {
-        directory,
-        instance,
-        node,
-        state,
-        backed_up,
-        size_mib: Some(size_mib).filter(|mib| *mib > 0),
-        set_aside: set_aside.map(|proto::SetAsideCopy { at, reason, unclean, .. }| SetAside { at, reason, unclean }),
+    let set_aside =
+        |copy: proto::SetAsideCopy| json!({ "at": copy.at, "reason": copy.reason, "unclean": copy.unclean });
+    let of = |volumes: proto::Volumes| {
+        json!({
+            "directory": volumes.directory,
+            "instance": volumes.instance,
+            "node": volumes.node,
+            "state": volumes.state,
+            "backedUp": volumes.backed_up,
+            "sizeMiB": positive(volumes.size_mib),
+            "setAside": volumes.set_aside.map(set_aside),
+        })
     };
     let volumes: Vec<_> = volumes.into_iter().map(of).collect();
-    line_of(&serde_json::json!({ "volumes": volumes }))
+    line_of(&json!({ "volumes": volumes }))
 }
 
 /// Renders instances as in the status.
 pub fn instances(instances: Vec<proto::Instance>) -> String {
-    line_of(&serde_json::json!({ "vms": instances.into_iter().map(Vm::from).collect::<Vec<_>>() }))
+    line_of(&json!({ "vms": instances.into_iter().map(Vm::from).collect::<Vec<_>>() }))
 }
 
 /// Renders nodes as in the status.
 pub fn nodes(nodes: Vec<proto::Node>) -> String {
-    line_of(&serde_json::json!({ "nodes": nodes.into_iter().map(Node::from).collect::<Vec<_>>() }))
+    line_of(&json!({ "nodes": nodes.into_iter().map(Node::from).collect::<Vec<_>>() }))
 }
 
 /// Renders a node and its instances.
 pub fn node(node: proto::Node, here: Vec<proto::Instance>) -> String {
     let vms: Vec<_> = here.into_iter().map(Vm::from).collect();
-    line_of(&serde_json::json!({ "nodes": [Node::from(node)], "vms": vms }))
+    line_of(&json!({ "nodes": [Node::from(node)], "vms": vms }))
 }
 
 /// An instance as in the status, with an explanation of its placement.
@@ -485,28 +464,28 @@ pub fn explained(reply: proto::ExplainReply) -> String {
         ineligible: explained.ineligible,
         hosts: explained.verdicts.into_iter().map(|verdict| (verdict.node, some(verdict.obstacle))).collect(),
     };
-    line_of(&serde_json::json!({ "vms": reply.instances.into_iter().map(of).collect::<Vec<_>>() }))
+    line_of(&json!({ "vms": reply.instances.into_iter().map(of).collect::<Vec<_>>() }))
 }
 
 pub fn plan(reply: proto::PlanReply) -> String {
     let of = |planned: proto::Planned| {
         let proto::Planned { instance, action, why } = planned;
-        serde_json::json!({ "instance": instance, "action": action, "why": why })
+        json!({ "instance": instance, "action": action, "why": why })
     };
     let changes: Vec<_> = reply.planned.into_iter().map(of).collect();
     line_of(
-        &serde_json::json!({ "changes": changes, "unchanged": reply.unchanged, "settings": reply.settings, "unknown": reply.unknown }),
+        &json!({ "changes": changes, "unchanged": reply.unchanged, "settings": reply.settings, "unknown": reply.unknown }),
     )
 }
 
 pub fn manifests(reply: proto::ListManifestsReply) -> String {
     let of = |head: proto::Head| {
         let proto::Head { hash, at, from, diff } = head;
-        serde_json::json!({ "hash": hash, "since": at, "from": from, "diff": diff })
+        json!({ "hash": hash, "since": at, "from": from, "diff": diff })
     };
     let heads: Vec<_> = reply.heads.into_iter().map(of).collect();
     let held: Vec<_> = reply.held.into_iter().map(PendingManifest::from).collect();
-    line_of(&serde_json::json!({ "heads": heads, "held": held }))
+    line_of(&json!({ "heads": heads, "held": held }))
 }
 
 pub fn tokens(tokens: Vec<proto::Token>) -> String {
@@ -514,15 +493,46 @@ pub fn tokens(tokens: Vec<proto::Token>) -> String {
         let proto::Token { id, state, node, created, expires, role } = token;
         let node = some(node);
         let role = some(role);
-        serde_json::json!({ "id": id, "state": state, "node": node, "created": created, "expires": expires, "role": role })
+        json!({ "id": id, "state": state, "node": node, "created": created, "expires": expires, "role": role })
     };
-    line_of(&serde_json::json!({ "tokens": tokens.into_iter().map(of).collect::<Vec<_>>() }))
+    line_of(&json!({ "tokens": tokens.into_iter().map(of).collect::<Vec<_>>() }))
+}
+
+pub fn tasks(tasks: Vec<proto::Task>) -> String {
+    let of = |task: proto::Task| {
+        json!({
+            "id": task.name,
+            "name": some(task.title),
+            "state": task.state,
+            "node": some(task.node),
+            "since": task.since,
+            "exit": some(task.exit),
+            "status": task.status,
+            "reason": some(task.reason),
+            "again": some(task.again),
+            "cpus": task.cpus,
+            "memoryMib": task.memory_mib,
+            "command": task.command,
+        })
+    };
+    line_of(&json!({ "tasks": tasks.into_iter().map(of).collect::<Vec<_>>() }))
+}
+
+/// Renders one line of a task's output, without a trailing newline.
+pub fn task_log_line(task: &proto::Task, line: &proto::LogLine) -> String {
+    json!({ "at": line.at, "task": task.name, "node": task.node, "text": line.text }).to_string()
 }
 
 fn line_of(value: &serde_json::Value) -> String {
     format!("{value}\n")
 }
 
-fn some(text: String) -> Option<String> {
-    (!text.is_empty()).then_some(text)
+/// Returns `None` for an empty string, which the API sends for an absent one.
+pub fn some<T: AsRef<str>>(text: T) -> Option<T> {
+    (!text.as_ref().is_empty()).then_some(text)
+}
+
+/// Returns `None` for 0, which the API sends for an absent number.
+pub fn positive(number: u64) -> Option<u64> {
+    (number > 0).then_some(number)
 }

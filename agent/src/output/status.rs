@@ -34,36 +34,23 @@ pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> Strin
             instance.previous_standby.iter().chain([instance.standby.as_ref()?]).map(standby).collect();
         Some(format!("{} on {}, {}", instance.name, instance.volumes_host, copies.join(", ")))
     });
-    let copies: String = copies.map(|line| wrap(&line, 2, width)).collect();
-    if !copies.is_empty() {
-        let _ = write!(text, "\nvolume copies\n{copies}");
-    }
-    let migrations: String =
-        reply.instances.iter().filter_map(migrations::line).map(|line| wrap(&line, 2, width)).collect();
-    if !migrations.is_empty() {
-        let _ = write!(text, "\nlive migrations\n{migrations}");
-    }
-    if !reply.rollouts.is_empty() {
-        let _ = writeln!(text, "\n{}", paint("updates", Colour::Waiting, style.coloured));
-        for rollout in &reply.rollouts {
-            text += &wrap(&format!("{}: {}", rollout.vm, self::rollout(rollout)), 2, width);
-        }
-    }
-    if let Some(reboots) = &reply.reboots {
-        let _ = writeln!(text, "\n{}", paint("reboots", Colour::Waiting, style.coloured));
-        text += &wrap(&self::reboots(reboots), 2, width);
-    }
-    if !reply.volume_jobs.is_empty() {
-        let _ = writeln!(text, "\n{}", paint("volume jobs", Colour::Waiting, style.coloured));
-        for job in &reply.volume_jobs {
-            text += &wrap(&active_job(job), 2, width);
-        }
-    }
-    if let Some(survival) = reply.survival.as_ref().filter(|_| !reply.instances.is_empty()) {
-        text += "\nhost failure\n";
-        text.extend(survival::lines(survival).iter().map(|line| wrap(line, 2, width)));
+    text += &section("volume copies", copies, width);
+    text += &section("live migrations", reply.instances.iter().filter_map(migrations::line), width);
+    let waiting = |title: &str| paint(title, Colour::Waiting, style.coloured);
+    let updates = reply.rollouts.iter().map(|update| format!("{}: {}", update.vm, rollout(update)));
+    text += &section(&waiting("updates"), updates, width);
+    text += &section(&waiting("reboots"), reply.reboots.iter().map(reboots), width);
+    text += &section(&waiting("volume jobs"), reply.volume_jobs.iter().map(active_job), width);
+    if !reply.instances.is_empty() {
+        text += &section("host failure", reply.survival.iter().flat_map(survival::lines), width);
     }
     text + &problems(reply, style, width)
+}
+
+/// Returns a title followed by indented lines, or nothing if there are no lines.
+fn section(title: &str, lines: impl Iterator<Item = String>, width: usize) -> String {
+    let body: String = lines.map(|line| wrap(&line, 2, width)).collect();
+    if body.is_empty() { body } else { format!("\n{title}\n{body}") }
 }
 
 fn summary(cluster: &proto::Cluster, is_healthy: bool, style: Style) -> String {

@@ -8,6 +8,7 @@ use blixard_sys::amounts::size;
 use blixard_sys::duration::age;
 use serde_json::{Value, json};
 
+use super::json::{positive, some};
 use super::table::{Cell, Colour, render};
 use super::text::Style;
 
@@ -102,7 +103,7 @@ pub fn jobs(jobs: &[proto::VolumeJob], style: Style) -> String {
             Some(JobState::Queued | JobState::Running) => Colour::Waiting,
             Some(JobState::Cancelled) | None => Colour::Faint,
         };
-        let instance = some(&spec.instance).unwrap_or("-");
+        let instance = some(spec.instance.as_str()).unwrap_or("-");
         let mut row: Vec<Cell> = [&job.id, &spec.operation, instance, &job.host].map(|text| plain(text).into()).into();
         let detail = job.progress.as_ref().map_or_else(|| plain(&job.message), progress);
         row.extend([Cell::new(plain(&job.state), colour), style.since(job.started_at).into(), detail.into()]);
@@ -138,14 +139,6 @@ pub fn backups(backups: &[proto::VolumeBackup], style: Style) -> String {
     };
     let rows: Vec<_> = backups.iter().map(row).collect();
     render(&["INSTANCE", "NAME", "SEQUENCE", "HOST", "AGE", "VOLUMES"], &rows, style.coloured)
-}
-
-fn some(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
-fn positive(number: u64) -> Option<u64> {
-    Some(number).filter(|number| *number > 0)
 }
 
 pub fn job_json(job: &proto::VolumeJob) -> Value {

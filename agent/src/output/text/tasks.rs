@@ -6,8 +6,8 @@ use blixard_proto::state::TaskState;
 use super::{Style, or_dash};
 use crate::output::table::{Cell, Colour, render};
 
-pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
-    let has_titles = reply.tasks.iter().any(|task| !task.title.is_empty());
+pub fn tasks(tasks: &[proto::Task], style: Style) -> String {
+    let has_titles = tasks.iter().any(|task| !task.title.is_empty());
     let row = |task: &proto::Task| -> Vec<Cell> {
         let result = if task.exit.is_empty() { &task.reason } else { &task.exit };
         let again = if task.again.is_empty() { String::new() } else { format!(", retried as {}", task.again) };
@@ -28,7 +28,7 @@ pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
     if has_titles {
         head.insert(1, "NAME");
     }
-    let rows: Vec<Vec<Cell>> = reply.tasks.iter().map(row).collect();
+    let rows: Vec<Vec<Cell>> = tasks.iter().map(row).collect();
     render(&head, &rows, style.coloured)
 }
 
