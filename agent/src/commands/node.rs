@@ -14,7 +14,7 @@ use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::{LiveOptions, OutputFormat, ReadOptions, WaitByDefault, WriteOptions};
+use crate::options::{OutputFormat, ReadOptions, WaitByDefault, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::{json, text};
@@ -106,15 +106,8 @@ Examples:
         /// Hosts to reboot
         #[arg(value_name = "HOST", required = true)]
         hosts: Vec<NodeName>,
-        /// Copy unreplicated volumes to other hosts, so that their VMs move too
-        #[arg(long)]
-        with_volumes: bool,
         #[command(flatten)]
-        live: LiveOptions,
-        #[command(flatten)]
-        confirm: ConfirmOptions,
-        #[command(flatten)]
-        options: WriteOptions,
+        options: rollout::RebootOptions,
     },
     /// Confirm that an unreachable host is down, so that its VMs fail over
     ///
@@ -219,9 +212,8 @@ pub async fn run(command: NodeCommand) -> CliResult {
             options.output.print_message(&format!("{name} is uncordoned"))
         }
         NodeCommand::Drain(args) => drain(&args).await,
-        NodeCommand::Reboot { hosts, with_volumes, live, confirm, options } => {
-            rollout::reboot(hosts.iter().map(ToString::to_string).collect(), with_volumes, live, confirm, &options)
-                .await
+        NodeCommand::Reboot { hosts, options } => {
+            rollout::reboot(hosts.iter().map(ToString::to_string).collect(), &options).await
         }
         NodeCommand::ConfirmDead(args) => confirm_dead(&args).await,
         NodeCommand::Remove(args) => remove(&args).await,

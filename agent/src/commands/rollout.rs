@@ -5,14 +5,13 @@ use std::process::ExitCode;
 
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use crate::client::connect;
 use crate::client::lookup::read_status;
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::LiveOptions;
-use crate::options::WriteOptions;
+use crate::options::{LiveOptions, WriteOptions};
 
 #[derive(Subcommand, Debug)]
 pub enum RolloutCommand {
@@ -31,15 +30,8 @@ Examples:
         /// Hosts to reboot [default: all, or the remaining hosts of an unfinished rolling reboot]
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
-        /// Copy unreplicated volumes to other hosts, so that their VMs move too
-        #[arg(long)]
-        with_volumes: bool,
         #[command(flatten)]
-        live: LiveOptions,
-        #[command(flatten)]
-        confirm: ConfirmOptions,
-        #[command(flatten)]
-        options: WriteOptions,
+        options: RebootOptions,
     },
     /// Cancel a rolling reboot
     ///
@@ -54,11 +46,22 @@ Examples:
     },
 }
 
+#[derive(Args, Debug)]
+pub struct RebootOptions {
+    /// Copy unreplicated volumes to other hosts, so that their VMs move too
+    #[arg(long)]
+    with_volumes: bool,
+    #[command(flatten)]
+    live: LiveOptions,
+    #[command(flatten)]
+    confirm: ConfirmOptions,
+    #[command(flatten)]
+    options: WriteOptions,
+}
+
 pub async fn run(command: RolloutCommand) -> CliResult {
     match command {
-        RolloutCommand::Reboot { hosts, with_volumes, live, confirm, options } => {
-            reboot(hosts, with_volumes, live, confirm, &options).await
-        }
+        RolloutCommand::Reboot { hosts, options } => reboot(hosts, &options).await,
         RolloutCommand::End { options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.end_reboots(proto::EndRebootsRequest {}).await.map_err(CliError::Rpc)?;
@@ -68,13 +71,8 @@ pub async fn run(command: RolloutCommand) -> CliResult {
 }
 
 /// Starts a rolling reboot of `hosts`, or of all hosts if `hosts` is empty.
-pub async fn reboot(
-    hosts: Vec<String>,
-    with_volumes: bool,
-    live: LiveOptions,
-    confirm: ConfirmOptions,
-    options: &WriteOptions,
-) -> CliResult {
+pub async fn reboot(hosts: Vec<String>, args: &RebootOptions) -> CliResult {
+    let RebootOptions { with_volumes, live, confirm, ref options } = *args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let what = if hosts.is_empty() { "reboot the hosts".to_owned() } else { format!("reboot {}", hosts.join(", ")) };
     let mut request =
