@@ -1,6 +1,6 @@
 //! `blixard console`: attaches to the serial console of an instance.
 
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::client::lookup::only_instance;
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::Socket;
+use crate::output::stdout::write_verbatim;
 use crate::output::terminal::control;
 
 /// Ctrl-], as with telnet and virsh.
@@ -103,10 +104,8 @@ async fn attach(
         tokio::select! {
             output = output.message() => match output {
                 Ok(Some(proto::AttachReply { data })) => {
-                    let mut screen = io::stdout().lock();
-                    match screen.write_all(&data).and_then(|()| screen.flush()) {
-                        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(SessionEnd::Detached),
-                        written => written.map_err(CliError::Print)?,
+                    if write_verbatim(&data)?.is_break() {
+                        return Ok(SessionEnd::Detached);
                     }
                 }
                 Err(status) if is_revoked(&status) => return Ok(SessionEnd::Refused(status)),

@@ -6,7 +6,6 @@ mod check_options;
 mod create;
 pub(super) mod move_instance;
 mod move_target;
-mod power_off;
 mod restart;
 mod start_stop;
 
@@ -21,6 +20,7 @@ use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::state::{InstanceState, VolumeState};
 use clap::Subcommand;
 use create::CreateArgs;
+use futures_util::future::join_all;
 use move_instance::{MoveArgs, move_all};
 
 use super::volume::adopt::{AdoptArgs, adopt};
@@ -301,16 +301,10 @@ async fn measure(options: &ReadOptions, named: &[proto::Instance]) -> Result<Vec
         return Ok(vec![None; named.len()]);
     }
     let client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let pending = named.iter().map(|vm| runs(vm).then(|| tokio::spawn(measure_one(client.clone(), vm.name.clone()))));
-    let pending: Vec<_> = pending.collect();
-    let mut usage = Vec::new();
-    for pending in pending {
-        usage.push(match pending {
-            Some(task) => Some(task.await.expect("the usage query does not panic")),
-            None => None,
-        });
-    }
-    Ok(usage)
+    let measure = async |vm: &proto::Instance| {
+        if runs(vm) { Some(measure_one(client.clone(), vm.name.clone()).await) } else { None }
+    };
+    Ok(join_all(named.iter().map(measure)).await)
 }
 
 async fn measure_one(mut client: Client, instance: String) -> Result<proto::MeasureReply, String> {

@@ -77,7 +77,7 @@ pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn(
             Err(status) => {
                 let error = CliError::Rpc(status);
                 if error.is_unreachable() && find_with_retry(client, &task.name).await?.exit.is_empty() {
-                    outage.extend();
+                    outage = Outage::default();
                 }
                 match outage.pause(error).await {
                     Ok(()) => continue,

@@ -40,11 +40,6 @@ impl Outage {
         tokio::time::sleep(POLL_INTERVAL).await;
         Ok(())
     }
-
-    /// Restarts the timeout.
-    pub fn extend(&mut self) {
-        self.since = None;
-    }
 }
 
 /// Like [`find`], and retries during an outage.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_proto::client::refusal_code;
 use blixard_sys::ErrorText;
 use tonic::{Response, Status};
 
@@ -17,15 +18,9 @@ pub(super) async fn within_budget<T>(
 ) -> Result<T, CliError> {
     let mut shown = String::new();
     loop {
-        let error = match request().await {
-            Ok(response) => return Ok(response.into_inner()),
-            Err(status) => CliError::Rpc(status),
-        };
-        let CliError::Rpc(status) = &error else {
-            return Err(error);
-        };
-        let Some("replica-warming-up") = error.refusal_code() else {
-            return Err(error);
+        let status = match request().await {
+            Err(status) if refusal_code(&status) == Some("replica-warming-up") => status,
+            result => return result.map(Response::into_inner).map_err(CliError::Rpc),
         };
         let message = ErrorText::parse(status.message()).message;
         if message != shown {

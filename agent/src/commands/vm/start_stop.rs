@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_core::types::VmName;
+use blixard_daemon::power_off::power_off;
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 use clap::{ArgGroup, Args};
 
 use super::batch::{Batch, checked_vms};
-use super::power_off::power_off;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
@@ -80,7 +80,12 @@ pub async fn stop(args: &StopArgs) -> CliResult {
     let requested = batch.each(&names, async |name| request(&mut client, name, InstanceState::Stopped).await).await?;
     let complete = async |name: &VmName| {
         if *force {
-            power_off(&client, name).await?;
+            power_off(&client, name.as_str()).await.map_err(|error| {
+                CliError::Aborted(format!(
+                    "{error}\nhint: the ordinary stop is still in effect; wait for it with `blixard vm stop {name} \
+                     --wait`, or retry with --force"
+                ))
+            })?;
         }
         let waits = wait.waits() || (*force && !wait.is_declined());
         if !waits {

@@ -10,27 +10,25 @@ use blixard_proto::state::JobState;
 use super::request::{Place, Request, Wait, print_outcome};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
-/// Jobs that replace volumes, and how to run them.
-pub struct Replacement<'a> {
-    pub place: &'a Place,
-    pub requests: Vec<Request>,
-    /// The operation in words, such as "restore db".
-    pub what: String,
-    pub confirm: ConfirmOptions,
-    pub wait: Wait,
-}
-
-impl Replacement<'_> {
-    /// Runs the jobs with the points that the plan has shown.
-    pub async fn run(mut self, options: &WriteOptions) -> CliResult {
+impl Place {
+    /// Runs jobs that replace volumes, with the points that the plan has shown. `what` is the operation in words, such
+    /// as "restore db".
+    pub async fn replace(
+        &self,
+        mut requests: Vec<Request>,
+        what: &str,
+        confirm: ConfirmOptions,
+        wait: WaitByDefault,
+        options: &WriteOptions,
+    ) -> CliResult {
         let mut plan = OperationPlan::default();
-        for request in &mut self.requests {
+        for request in &mut requests {
             let planning = Request { host: request.host.clone(), id: JobId::random(), spec: planning(&request.spec) };
-            let point = match self.place.run(vec![planning], Wait::UntilFinished, options, |_| Ok(())).await {
+            let point = match self.run(vec![planning], Wait::UntilFinished, options, |_| Ok(())).await {
                 Ok(mut jobs) => jobs.pop(),
-                Err(error) if error.is_unknown_job() && self.confirm.dry_run => return Err(CliError::NoPlan),
+                Err(error) if error.is_unknown_job() && confirm.dry_run => return Err(CliError::NoPlan),
                 Err(error) if error.is_unknown_job() => None,
                 Err(error) => return Err(error),
             };
@@ -42,9 +40,9 @@ impl Replacement<'_> {
                 request.spec.name = backup.name;
             }
         }
-        if !self.confirm.confirm_plan(&self.what, &plan, options.output).await? {
+        if !confirm.confirm_plan(what, &plan, options.output).await? {
             return Ok(ExitCode::SUCCESS);
         }
-        self.place.run_all(self.requests, self.wait, options).await
+        self.run_all(requests, wait.into(), options).await
     }
 }

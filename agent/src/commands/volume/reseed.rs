@@ -4,7 +4,6 @@ use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::BOOT_DISK;
-use super::plan::Replacement;
 use super::request::{Place, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
@@ -36,7 +35,5 @@ pub async fn reseed(args: &ReseedArgs) -> CliResult {
     request.spec.name.clone_from(image);
     request.spec.restart = *restart;
     let what = format!("reseed {image} of {name}");
-    Replacement { place: &place, requests: vec![request], what, confirm: *confirm, wait: (*wait).into() }
-        .run(options)
-        .await
+    place.replace(vec![request], &what, *confirm, *wait, options).await
 }

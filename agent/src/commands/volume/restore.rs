@@ -6,7 +6,6 @@ use blixard_core::types::VmName;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
-use super::plan::Replacement;
 use super::request::{Access, TargetArgs, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
@@ -48,7 +47,5 @@ pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
     request.spec.restart = *restart;
     request.spec.restore_as = copy.as_ref().map(ToString::to_string).unwrap_or_default();
     let what = format!("restore {name}");
-    Replacement { place: &place, requests: vec![request], what, confirm: *confirm, wait: (*wait).into() }
-        .run(options)
-        .await
+    place.replace(vec![request], &what, *confirm, *wait, options).await
 }

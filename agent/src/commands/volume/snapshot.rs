@@ -6,7 +6,6 @@ use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::backup::print_listing;
-use super::plan::Replacement;
 use super::request::{Access, Place, Request, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
@@ -109,10 +108,7 @@ pub async fn roll_back(args: &RollbackArgs) -> CliResult {
     let mut request = only(named(requests, args.snapshot.as_ref().or(args.at.as_ref())), &args.name)?;
     request.spec.restart = args.restart;
     let what = format!("roll back the volumes of {}", args.name);
-    let requests = vec![request];
-    Replacement { place: &OWN_HOSTS, requests, what, confirm: args.confirm, wait: args.wait.into() }
-        .run(&args.options)
-        .await
+    OWN_HOSTS.replace(vec![request], &what, args.confirm, args.wait, &args.options).await
 }
 
 /// Rolls a VM back to its previous configuration, with each replica's snapshot from before the update.
@@ -130,5 +126,5 @@ pub async fn undo_update(
         request.spec.peers = all.iter().filter(|peer| peer.id != request.id.as_str()).cloned().collect();
     }
     let what = format!("roll back {vm} with its volumes");
-    Replacement { place: &OWN_HOSTS, requests, what, confirm, wait: wait.into() }.run(options).await
+    OWN_HOSTS.replace(requests, &what, confirm, wait, options).await
 }
