@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use blixard_core::types::{ClusterId, InstanceId, NodeName};
 use blixard_daemon::volume_jobs::JobId;
+use blixard_host::backup::error::OperationError;
 use blixard_host::import::ImportError;
+use blixard_host::volumes::progress::Progress;
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::client::{Client, Connection, Interceptor, connect_local, new_client};
 use blixard_proto::state::VolumeState;
@@ -181,6 +183,16 @@ impl Cluster {
             .jobs
             .pop()
             .unwrap_or_default())
+    }
+
+    /// Waits until another job has finished, unless this one is cancelled.
+    pub fn wait_for_job(&self, mut job: proto::VolumeJob, progress: &Progress) -> Result<proto::VolumeJob, JobError> {
+        while !job.is_finished() {
+            progress.check().map_err(OperationError::from)?;
+            thread::sleep(POLL_INTERVAL);
+            job = self.job(&proto::VolumeJobRef { host: job.host, id: job.id })?;
+        }
+        Ok(job)
     }
 }
 

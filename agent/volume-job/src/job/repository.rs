@@ -2,8 +2,6 @@
 //!
 //! The first two run on the first reachable host, by name, that has the repository on a server. That host runs one at a time.
 
-use std::thread;
-
 use blixard_daemon::config::Config;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::targets::restic::client::Client;
@@ -15,7 +13,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 
 use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
-use super::{JobError, Outcome, POLL_INTERVAL};
+use super::{JobError, Outcome};
 use crate::cluster::Cluster;
 
 pub struct RepositoryJob<'a> {
@@ -61,7 +59,9 @@ impl RepositoryJob<'_> {
         let hosts = if is_local { Vec::new() } else { self.cluster.overview()?.reachable_hosts() };
         for host in hosts.into_iter().take_while(|host| *host < own).chain([own.clone()]) {
             let Some(job) = self.start_on(&host, VolumeOperation::Initialize)? else { continue };
-            let job = self.wait_for(job)?;
+            self.progress.begin(Step::Waiting, 0);
+            self.progress.set_detail(format!("the creation of the repository by {}", job.host));
+            let job = self.cluster.wait_for_job(job, self.progress)?;
             if exists() {
                 return Ok(());
             }
@@ -105,16 +105,5 @@ impl RepositoryJob<'_> {
             Err(error) if error.is_unsupported_job() => Ok(None),
             started => Ok(Some(started?)),
         }
-    }
-
-    fn wait_for(&self, mut job: proto::VolumeJob) -> Result<proto::VolumeJob, JobError> {
-        self.progress.begin(Step::Waiting, 0);
-        self.progress.set_detail(format!("the creation of the repository by {}", job.host));
-        while !job.is_finished() {
-            self.progress.check().map_err(OperationError::from)?;
-            thread::sleep(POLL_INTERVAL);
-            job = self.cluster.job(&proto::VolumeJobRef { host: job.host, id: job.id })?;
-        }
-        Ok(job)
     }
 }

@@ -47,19 +47,18 @@ impl Job {
         self.recorder.publish_progress()?;
         let marker = self.run_dir.volume_replacement(&self.instance);
         run_dir::write(&marker, &runner).map_err(JobError::Record)?;
-        let requested = if runner.is_some() {
-            self.cluster.roll_back(&self.instance).map_err(JobError::from)
-        } else {
-            self.request_restart()
-        };
-        let replaced = requested.and_then(|()| self.wait_for_replacement(runner.is_none()));
+        let replaced = self.request_restart(runner).and_then(|()| self.wait_for_replacement(runner.is_none()));
         run_dir::remove(&marker).map_err(JobError::Record)?;
         // A request whose outcome was unknown may have succeeded.
         replaced.or_else(|error| if self.is_replaced() { Ok(()) } else { Err(error) })
     }
 
-    /// Restarts the instance once the disruption budget allows it. Another job may be restarting another replica.
-    fn request_restart(&self) -> Result<(), JobError> {
+    /// Rolls the VM back if there is a `runner` to return to. Otherwise restarts the instance once the disruption budget
+    /// allows it: another job may be restarting another replica.
+    fn request_restart(&self, runner: Option<&StorePath>) -> Result<(), JobError> {
+        if runner.is_some() {
+            return Ok(self.cluster.roll_back(&self.instance)?);
+        }
         let began = Instant::now();
         loop {
             let Err(error) = self.cluster.restart(&self.instance) else { return Ok(()) };
@@ -151,11 +150,7 @@ impl Job {
         };
         // The restart may not have been requested yet. A request that is refused because it has does no harm.
         if self.is_staged()? {
-            _ = if runner.is_some() {
-                self.cluster.roll_back(&self.instance).map_err(JobError::from)
-            } else {
-                self.request_restart()
-            };
+            _ = self.request_restart(runner.as_ref());
         }
         let replaced = self.wait_for_replacement(runner.is_none());
         self.discard_replacement().and(replaced)?;

@@ -39,7 +39,7 @@ impl Job {
         Ok(Outcome { backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
     }
 
-    fn checked_role(&self) -> Result<Role, JobError> {
+    pub(super) fn checked_role(&self) -> Result<Role, JobError> {
         if let Some(shown) = self.cluster.instance(&self.instance)? {
             self.ensure_not_shared(&shown.runner)?;
         }

@@ -17,10 +17,7 @@ impl Job {
     pub(super) fn restore_copy(&self) -> Result<Outcome, JobError> {
         let name = &self.spec.name;
         self.volumes.set_aside_path(&self.instance, name)?;
-        if let Some(shown) = self.cluster.instance(&self.instance)? {
-            self.ensure_not_shared(&shown.runner)?;
-        }
-        let role = self.role().map_err(|error| match error {
+        let role = self.checked_role().map_err(|error| match error {
             JobError::Elsewhere { instance, node } => {
                 JobError::CopyElsewhere { instance, node, host: self.config.name().to_string() }
             }

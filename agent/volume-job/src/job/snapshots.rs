@@ -146,11 +146,8 @@ impl Job {
             local_only: true,
             ..proto::VolumeJobSpec::new(VolumeOperation::DeleteSnapshot, &self.instance)
         };
-        let mut job = self.cluster.start_job(found.stored.host.as_str(), spec)?;
-        while !job.is_finished() {
-            self.pause_briefly()?;
-            job = self.cluster.job(&proto::VolumeJobRef { host: job.host, id: job.id })?;
-        }
+        let job = self.cluster.start_job(found.stored.host.as_str(), spec)?;
+        let job = self.cluster.wait_for_job(job, &self.progress)?;
         if job.state() == Some(JobState::Succeeded) {
             return Ok(());
         }
