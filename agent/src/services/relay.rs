@@ -26,12 +26,6 @@ const EXIT_RESTART: u8 = 75;
 pub fn run(path: &Path) -> Result<ExitCode, CliError> {
     let config = Config::load(path).map_err(CliError::Config)?;
     blixard_daemon::telemetry::start();
-    // The next process continues from the stored state, which a thread that has panicked would no longer follow.
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        print(panic);
-        std::process::abort();
-    }));
     serve(&config, path).map_err(CliError::Relay)
 }
 
