@@ -22,7 +22,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::store::{FsStoreDir, Store};
-use crate::transport::{Directory, Member, Transport};
+use crate::transport::{Directory, Member, PeerEvent, Transport};
 use crate::wal::Wal;
 
 mod apply;
@@ -314,12 +314,12 @@ impl Server {
             Input::Step(_) if self.closing => {}
             Input::Propose(proposal) if self.closing => proposal.waiting.fail(AttemptError::NotLeader(None)),
             Input::Step(messages) => messages.into_iter().try_for_each(|message| self.step(message))?,
-            Input::Unreachable(peer) => self.driver.report_unreachable(peer),
-            Input::PeerConnected => self.driver.send_heartbeats(),
+            Input::Peer(PeerEvent::Unreachable(peer)) => self.driver.report_unreachable(peer),
+            Input::Peer(PeerEvent::Connected) => self.driver.send_heartbeats(),
             Input::Introduced(introduced) => self.introduced(*introduced),
-            Input::Removed { by } => return Err(NodeError::Removed { own: self.node_id, by }),
-            Input::Superseded { by } => return Err(NodeError::Superseded { own: self.node_id, by }),
-            Input::Demoted => self.demoted = true,
+            Input::Peer(PeerEvent::Removed { by }) => return Err(NodeError::Removed { own: self.node_id, by }),
+            Input::Peer(PeerEvent::Superseded { by }) => return Err(NodeError::Superseded { own: self.node_id, by }),
+            Input::Peer(PeerEvent::Demoted { .. }) | Input::Demoted => self.demoted = true,
             // The caller may have dropped the receiver.
             Input::Transfer { to, answer } => _ = answer.send(self.transfer(to)),
             Input::Propose(proposal) => self.propose(*proposal),

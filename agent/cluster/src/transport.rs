@@ -93,20 +93,12 @@ pub trait Inbound: Send + Sync + 'static {
     ///
     /// Only the sender of each message is authenticated. The driver validates everything else.
     fn step(&self, messages: Vec<Message>);
-    /// Reports that messages to `peer` were lost to a failed connection or a full queue. Must not block.
-    fn unreachable(&self, peer: RaftId);
-    /// Reports that a member has opened its stream to this node and is therefore reachable. Must not block.
-    fn peer_connected(&self);
+    /// Reports an event. Must not block.
+    fn notify(&self, event: PeerEvent);
     /// Adds a member that has introduced itself and is not yet known. Returns once the directory contains it.
     ///
     /// The member's certificate has been verified, and it claims no Raft id that this node already knows.
     async fn introduce(&self, node: NodeId, member: Member);
-    /// Reports that, according to member `by`, this node was removed from the cluster. Must not block.
-    fn removed(&self, by: NodeId);
-    /// Reports that, according to member `by`, this node is no longer a server. Must not block.
-    fn demoted(&self, by: NodeId);
-    /// Reports that, according to member `by`, another running process acts as this node. Must not block.
-    fn superseded(&self, by: NodeId);
     /// Streams the encoded assignments of `from`: first one that is no older than this call, then one per change.
     ///
     /// The text of a refusal goes to the journal of `from`.
@@ -140,6 +132,21 @@ pub trait Inbound: Send + Sync + 'static {
     /// # Errors
     /// No member owns the key, or this node cannot sign.
     fn renew(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, PeerRefusal>;
+}
+
+/// What the transport has learned about or from another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerEvent {
+    /// Messages to this server were lost to a failed connection or a full queue.
+    Unreachable(RaftId),
+    /// A member has opened its stream to this node and is therefore reachable.
+    Connected,
+    /// According to member `by`, this node was removed from the cluster.
+    Removed { by: NodeId },
+    /// According to member `by`, this node is no longer a server.
+    Demoted { by: NodeId },
+    /// According to member `by`, another running process acts as this node.
+    Superseded { by: NodeId },
 }
 
 /// The rows of one snapshot, in chunks.
@@ -421,7 +428,7 @@ impl Transport {
                 Ok(renewed) => return Ok(renewed),
                 Err(error) => {
                     if let RenewError::Removed { by } = error {
-                        self.shared.inbound.removed(by);
+                        self.shared.inbound.notify(PeerEvent::Removed { by });
                     }
                     failures.push(blixard_sys::error_chain(&error));
                 }
@@ -432,11 +439,11 @@ impl Transport {
 
     /// Queues `messages` on the links of their recipients. Never blocks and may be called from any thread.
     ///
-    /// A message is dropped if its link's queue is full, which is reported through [`Inbound::unreachable`] once per
+    /// A message is dropped if its link's queue is full, which is reported as [`PeerEvent::Unreachable`] once per
     /// call and peer. A message for a recipient that is not in the directory is also dropped.
     pub fn send(&self, messages: Vec<Message>) {
         for peer in self.shared.links.enqueue(messages) {
-            self.shared.inbound.unreachable(peer);
+            self.shared.inbound.notify(PeerEvent::Unreachable(peer));
         }
     }
 

@@ -24,7 +24,7 @@ use crate::server::{
     AttemptError, CommonParts, Handle, INBOX_CAPACITY, Input, LoopExit, LoopExitReceiver, NodeError, Notifications,
     RenewalHistory, Waiter, directory_of, input,
 };
-use crate::transport::{Assignments, Beat, Directory, FollowError, Transport};
+use crate::transport::{Assignments, Beat, Directory, FollowError, PeerEvent, Transport};
 
 /// Time without contact with the leader after which a heartbeat is sent. The leader considers a worker unreachable
 /// after three seconds.
@@ -266,7 +266,9 @@ impl Worker {
             };
             match input {
                 Some(Input::Stop) => return Ok(LoopExit::Stopped),
-                Some(Input::Removed { by }) => return Err(NodeError::Removed { own: self.node_id, by }),
+                Some(Input::Peer(PeerEvent::Removed { by })) => {
+                    return Err(NodeError::Removed { own: self.node_id, by });
+                }
                 Some(Input::Propose(proposal)) => {
                     proposal.waiting.fail(AttemptError::NotLeader(*self.notifications.leader.borrow()));
                 }

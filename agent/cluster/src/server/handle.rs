@@ -21,7 +21,7 @@ use super::proposals::{Client, PROPOSAL_TIMEOUT, ProposeError};
 use super::snapshot::SnapshotRequest;
 use super::{CommonParts, Input, Introduced, Notifications, Waiter};
 use crate::transport::{
-    ApiResponse, CertificateStatus, Directory, Member, ProxyError, ReplayRequest, SnapshotRows, Transport,
+    ApiResponse, CertificateStatus, Directory, Member, PeerEvent, ProxyError, ReplayRequest, SnapshotRows, Transport,
 };
 
 /// Handle to a node's event loop. Cloning is cheap.
@@ -172,14 +172,13 @@ impl Handle {
         }
     }
 
-    pub fn unreachable(&self, peer: RaftId) {
-        // Only a hint: Raft also detects this by itself.
-        let _ = self.inbox.try_send(Input::Unreachable(peer));
-    }
-
-    pub fn peer_connected(&self) {
-        // Only an optimisation: the next heartbeat is due soon.
-        let _ = self.inbox.try_send(Input::PeerConnected);
+    /// Delivers an event. It is dropped if the inbox is full: a peer repeats its reports, and Raft also learns by itself
+    /// which peers are reachable.
+    pub fn notify(&self, event: PeerEvent) {
+        if let PeerEvent::Demoted { by } = event {
+            tracing::info!(peer = %by, "a peer reports that this host is no longer a server");
+        }
+        let _ = self.inbox.try_send(Input::Peer(event));
     }
 
     /// Adds a self-introduced member to the directory. Returns when that is done or the loop has exited.
@@ -189,25 +188,6 @@ impl Handle {
             // The loop may exit without responding.
             let _ = is_done.await;
         }
-    }
-
-    /// Handles a peer's report that this node was removed from the cluster.
-    pub fn removed(&self, by: NodeId) {
-        // The peer repeats the report.
-        let _ = self.inbox.try_send(Input::Removed { by });
-    }
-
-    /// Handles a peer's report that this node is no longer a server.
-    pub fn demoted(&self, by: NodeId) {
-        tracing::info!(peer = %by, "a peer reports that this host is no longer a server");
-        // The peer repeats the report.
-        let _ = self.inbox.try_send(Input::Demoted);
-    }
-
-    /// Handles a peer's report that a second process is running with this node's identity.
-    pub fn superseded(&self, by: NodeId) {
-        // The peer repeats the report.
-        let _ = self.inbox.try_send(Input::Superseded { by });
     }
 
     /// Returns the other known servers in the order in which to try them, leader first.

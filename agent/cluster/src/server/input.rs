@@ -12,26 +12,16 @@ use tokio::sync::oneshot;
 use super::reads::Heartbeats;
 use super::{background_apply, disk, snapshot};
 use crate::store::CheckpointReader;
-use crate::transport::Member;
+use crate::transport::{Member, PeerEvent};
 
 /// A request or notification for the event loop.
 pub(crate) enum Input {
     Step(Vec<Message>),
-    Unreachable(RaftId),
-    /// A peer opened a stream to this node, so it is reachable.
-    PeerConnected,
+    Peer(PeerEvent),
     /// A member that is not in this node's state yet.
     Introduced(Box<Introduced>),
-    /// A peer reports that this node was removed.
-    Removed {
-        by: NodeId,
-    },
-    /// A peer reports that this node is no longer a server.
+    /// A configured server's directory shows that this node is no longer a server.
     Demoted,
-    /// A peer reports that a second process is running with this node's identity.
-    Superseded {
-        by: NodeId,
-    },
     Propose(Box<Proposal>),
     Barrier(Waiter<()>),
     /// Heartbeats and lease renewals from other nodes.

@@ -29,7 +29,7 @@ use tracing::{debug, error, info, warn};
 
 use super::connect::LazyChannel;
 use super::incarnations::Hello;
-use super::{Directory, Inbound, MAX_MESSAGE_BYTES, Member, Shared, Tasks, connect};
+use super::{Directory, Inbound, MAX_MESSAGE_BYTES, Member, PeerEvent, Shared, Tasks, connect};
 use crate::pki::{ExpectedPeer, NodeIdentity, member_client};
 
 /// Maximum number of messages queued per peer.
@@ -363,7 +363,7 @@ impl RaftSender {
                 backoff = MIN_BACKOFF;
             }
             if let Some(raft) = self.member.raft {
-                self.inbound.unreachable(raft);
+                self.inbound.notify(PeerEvent::Unreachable(raft));
             }
             self.drop_queued_for(backoff, started + backoff / 5).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -401,15 +401,15 @@ impl RaftSender {
     fn handle_end(&self, ended: Result<RaftEnd, tonic::Status>) -> RaftStreamEnd {
         let reason = match ended {
             Ok(RaftEnd { removed: true, .. }) => {
-                self.inbound.removed(self.node);
+                self.inbound.notify(PeerEvent::Removed { by: self.node });
                 "this host was removed from the cluster".to_owned()
             }
             Ok(RaftEnd { dismissed: true, .. }) => {
-                self.inbound.demoted(self.node);
+                self.inbound.notify(PeerEvent::Demoted { by: self.node });
                 "this host is no longer a server".to_owned()
             }
             Ok(RaftEnd { superseded: true, .. }) => {
-                self.inbound.superseded(self.node);
+                self.inbound.notify(PeerEvent::Superseded { by: self.node });
                 "another process is using this host's identity".to_owned()
             }
             Ok(RaftEnd { prove: 0, .. }) => "the peer closed the stream".to_owned(),

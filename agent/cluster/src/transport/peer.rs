@@ -29,8 +29,8 @@ use super::incarnations::{Hello, IncarnationVerdict};
 use super::link::describe;
 use super::listener::Caller;
 use super::{
-    ForwardError, MAX_COMMAND_BYTES, MAX_FRAME_BYTES, Member, Refused, Shared, agent_info, connect, directory, frame,
-    snapshot,
+    ForwardError, MAX_COMMAND_BYTES, MAX_FRAME_BYTES, Member, PeerEvent, Refused, Shared, agent_info, connect,
+    directory, frame, snapshot,
 };
 
 /// Upper bound on the timeout that the sender of a forwarded command may request.
@@ -129,7 +129,7 @@ impl Peer for PeerService {
             return self.reject_raft_stream(peer, own, request.into_inner()).await;
         }
         self.shared.links.peer_connected(peer);
-        self.shared.inbound.peer_connected();
+        self.shared.inbound.notify(PeerEvent::Connected);
         let mut frames = request.into_inner();
         let removal = self.shared.wait_for_removal(peer);
         tokio::pin!(removal);

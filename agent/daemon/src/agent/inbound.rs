@@ -6,14 +6,14 @@ use blixard_cluster::pki::{Authority, Clock, ClusterSecret, Issued, Secrets};
 use blixard_cluster::server::{Handle, directory_of, now};
 use blixard_cluster::transport::{
     Admission, ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Credential, Denials, Directory,
-    ForwardError, Heartbeat, Inbound, LeaseError, Member, PeerRefusal, SnapshotRows,
+    ForwardError, Heartbeat, Inbound, LeaseError, Member, PeerEvent, PeerRefusal, SnapshotRows,
 };
 use blixard_core::command::{Command, Entry, NewNode, Reply};
 use blixard_core::driver::{Message, Position};
 use blixard_core::format;
 use blixard_core::limits::BACKGROUND_APPLY_BYTES;
 use blixard_core::state::Cluster;
-use blixard_core::types::{ClusterId, Hash, NodeId, RaftId, SecretId};
+use blixard_core::types::{ClusterId, Hash, NodeId, SecretId};
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use tokio::time::Instant;
 
@@ -156,39 +156,15 @@ impl Inbound for InboundHandler {
         }
     }
 
-    fn unreachable(&self, peer: RaftId) {
+    fn notify(&self, event: PeerEvent) {
         if let Some((handle, _)) = self.node.get() {
-            handle.unreachable(peer);
-        }
-    }
-
-    fn peer_connected(&self) {
-        if let Some((handle, _)) = self.node.get() {
-            handle.peer_connected();
+            handle.notify(event);
         }
     }
 
     async fn introduce(&self, node: NodeId, member: Member) {
         if let Some((handle, _)) = self.node.get() {
             handle.introduce(node, member).await;
-        }
-    }
-
-    fn removed(&self, by: NodeId) {
-        if let Some((handle, _)) = self.node.get() {
-            handle.removed(by);
-        }
-    }
-
-    fn demoted(&self, by: NodeId) {
-        if let Some((handle, _)) = self.node.get() {
-            handle.demoted(by);
-        }
-    }
-
-    fn superseded(&self, by: NodeId) {
-        if let Some((handle, _)) = self.node.get() {
-            handle.superseded(by);
         }
     }
 

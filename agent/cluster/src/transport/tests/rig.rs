@@ -147,23 +147,17 @@ impl Inbound for Recorder {
             let _ = self.steps.send(message);
         }
     }
-    fn unreachable(&self, peer: RaftId) {
-        let _ = self.unreachable.send(peer);
-    }
-    fn peer_connected(&self) {
-        self.calls.fetch_add(1, Ordering::Relaxed);
+    fn notify(&self, event: PeerEvent) {
+        match event {
+            PeerEvent::Unreachable(peer) => _ = self.unreachable.send(peer),
+            PeerEvent::Connected => _ = self.calls.fetch_add(1, Ordering::Relaxed),
+            PeerEvent::Removed { .. } => _ = self.removals.fetch_add(1, Ordering::Relaxed),
+            PeerEvent::Demoted { .. } => _ = self.demotions.fetch_add(1, Ordering::Relaxed),
+            PeerEvent::Superseded { .. } => _ = self.supersessions.fetch_add(1, Ordering::Relaxed),
+        }
     }
     async fn introduce(&self, node: NodeId, member: Member) {
         self.introduced.lock().unwrap().push((node, member));
-    }
-    fn removed(&self, _by: NodeId) {
-        self.removals.fetch_add(1, Ordering::Relaxed);
-    }
-    fn demoted(&self, _by: NodeId) {
-        self.demotions.fetch_add(1, Ordering::Relaxed);
-    }
-    fn superseded(&self, _by: NodeId) {
-        self.supersessions.fetch_add(1, Ordering::Relaxed);
     }
     async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal> {
         let assignments = self.assignments.lock().unwrap().clone();
