@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use blixard_core::command::{Command, CommandResponse};
@@ -17,7 +16,7 @@ use blixard_core::lease::{Grants, Liveness};
 use blixard_core::state::State;
 use blixard_core::types::{ClientId, Level, NodeId, RaftId, Term};
 use blixard_sys::boot_time;
-use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -134,12 +133,12 @@ pub fn start(mut parts: ServerParts) -> (Handle, LoopExitReceiver) {
     let view = local_view::SharedView::new(std::mem::take(&mut parts.state), status);
     let workers = AssignmentWatchers::default();
     let (serving, waiting) = WorkerService::new(workers.clone());
-    let handle = Handle::new(&parts.common, inbox.clone(), view.clone(), &notifications, Some(serving));
+    let handle = Handle::new(&parts.common, inbox, view.clone(), &notifications, Some(serving));
     let mut tasks = JoinSet::new();
     let demotion_watcher = handle.clone();
     tasks.spawn(async move { demotion_watcher.watch_for_demotion(raft).await });
     tasks.spawn(heartbeat_forwarding::run(handle.clone(), waiting));
-    let node = Server::new(parts, inbox, handle.clone(), view.clone(), notifications, workers);
+    let node = Server::new(parts, handle.clone(), notifications, workers);
     let (end, ended) = oneshot::channel();
     tokio::spawn(async move {
         let result = node.run(&mut inputs).await;
@@ -178,22 +177,17 @@ struct Server {
     view: local_view::SharedView,
     /// Location of the store. An incoming snapshot is spooled next to it.
     store_dir: FsStoreDir,
-    inbox: Sender<Input>,
-    /// Handle for this node's own proposals.
+    /// Handle for this node's own proposals, and what the loop shares with all handles.
     handle: Handle,
-    transport: Arc<Transport>,
     directory: watch::Sender<Arc<Directory>>,
     /// Members that claim to have joined after the last applied entry.
     introduced: BTreeMap<NodeId, Member>,
     bootstrap: Option<Command>,
-    supported_level: Level,
     consistency_check_ticks: u64,
     level_raise_delay_ticks: u64,
     /// Index of the entry at which the state will be hashed.
     hash_index: u64,
     applied: u64,
-    /// Copy of `applied` that the handles read.
-    shared_applied: Arc<AtomicU64>,
     /// Term of the last applied entry. A leader makes no decisions until it has applied an entry of its own term.
     applied_term: Term,
     proposals: Proposals<Waiter<CommandResponse>>,
@@ -221,35 +215,24 @@ struct Server {
 }
 
 impl Server {
-    fn new(
-        parts: ServerParts,
-        inbox: Sender<Input>,
-        handle: Handle,
-        view: local_view::SharedView,
-        notifications: Notifications,
-        workers: AssignmentWatchers,
-    ) -> Self {
-        let applied = view.read().status.applied;
+    fn new(parts: ServerParts, handle: Handle, notifications: Notifications, workers: AssignmentWatchers) -> Self {
+        let applied = handle.view.read().status.applied;
         let applied_term = Term(parts.store.checkpoint().position.term);
         Self {
             node_id: parts.common.node,
             driver: parts.driver,
-            wal_writer: disk::WalWriter::new(parts.wal, inbox.clone()),
+            wal_writer: disk::WalWriter::new(parts.wal, handle.inbox.clone()),
             store_dir: parts.store.dir().clone(),
-            checkpointer: disk::Checkpointer::new(parts.store, inbox.clone()),
+            checkpointer: disk::Checkpointer::new(parts.store, handle.inbox.clone()),
             snapshots: snapshot::Snapshots::default(),
             checkpoint_waiters: Vec::new(),
             installing: None,
             apply_queue: background_apply::ApplyQueue::new(),
-            inbox,
-            shared_applied: handle.applied(),
+            view: handle.view.clone(),
             handle,
-            view,
-            transport: parts.common.transport,
             directory: parts.common.directory,
             introduced: BTreeMap::new(),
             bootstrap: parts.bootstrap,
-            supported_level: parts.common.supported_level,
             consistency_check_ticks: parts.consistency_check_ticks,
             level_raise_delay_ticks: parts.level_raise_delay_ticks,
             hash_index: 0,

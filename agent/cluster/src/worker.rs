@@ -11,7 +11,7 @@
 //! heartbeat. After 30 unanswered heartbeats it rediscovers the servers through the addresses in `cluster.servers`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use blixard_core::state::{Assignment, State};
@@ -24,7 +24,7 @@ use crate::server::{
     AttemptError, CommonParts, Handle, INBOX_CAPACITY, Input, LoopExit, LoopExitReceiver, NodeError, Notifications,
     RenewalHistory, Waiter, directory_of, input,
 };
-use crate::transport::{Assignments, Beat, Directory, FollowError, PeerEvent, Transport};
+use crate::transport::{Assignments, Beat, Directory, FollowError, PeerEvent};
 
 /// Time without contact with the leader after which a heartbeat is sent. The leader considers a worker unreachable
 /// after three seconds.
@@ -42,20 +42,15 @@ pub fn follow(common: CommonParts, spent: RaftId) -> (Handle, LoopExitReceiver) 
     let notifications = Notifications::default();
     let view = local_view::SharedView::new(State::default(), RaftStatus::for_worker(common.node));
     let handle = Handle::new(&common, inbox, view.clone(), &notifications, None);
-    let CommonParts { node, transport, directory, .. } = common;
-    let (has_assignment, _) = watch::channel(false);
-    let applied = handle.applied();
-    let joined = directory.borrow().clone();
+    let initial_directory = common.directory.borrow().clone();
     let worker = Worker {
-        node_id: node,
+        node_id: common.node,
         spent,
-        view: view.clone(),
-        applied,
-        transport,
-        initial_directory: joined,
-        directory,
+        handle: handle.clone(),
+        initial_directory,
+        directory: common.directory,
         notifications,
-        has_assignment,
+        has_assignment: watch::Sender::new(false),
     };
     let (end, ended) = oneshot::channel();
     tokio::spawn(async move {
@@ -75,10 +70,7 @@ pub fn follow(common: CommonParts, spent: RaftId) -> (Handle, LoopExitReceiver) 
 struct Worker {
     node_id: NodeId,
     spent: RaftId,
-    view: local_view::SharedView,
-    /// Highest applied index reported to this node, shared with the handles.
-    applied: Arc<AtomicU64>,
-    transport: Arc<Transport>,
+    handle: Handle,
     /// Servers known at startup.
     initial_directory: Arc<Directory>,
     directory: watch::Sender<Arc<Directory>>,
@@ -92,7 +84,7 @@ impl Worker {
     async fn follow(&self) -> Result<LoopExit, NodeError> {
         for attempt in 0.. {
             if let Some(server) = self.server(attempt) {
-                let reason = match self.transport.follow(server).await {
+                let reason = match self.handle.transport().follow(server).await {
                     Ok(mut assignments) => {
                         let listened = self.receive_assignments(server, &mut assignments).await?;
                         self.notifications.followed.send_replace(None);
@@ -118,7 +110,7 @@ impl Worker {
                 Err(FollowError::Removed { to }) => return Err(NodeError::Removed { own: self.node_id, by: to }),
                 Err(error) => return Ok(StreamEnd::Broken(blixard_sys::error_chain(&error))),
             };
-            let last_applied = self.view.read().status.applied;
+            let last_applied = self.handle.view.read().status.applied;
             let assignment = Assignment::decode(&bytes, last_applied);
             let decoded = assignment.and_then(|assignment| Ok((assignment.applied, assignment.state()?)));
             let (applied, state) = match decoded {
@@ -146,12 +138,12 @@ impl Worker {
 
     fn set_assignment(&self, applied: u64, state: State) {
         {
-            let mut view = self.view.write();
+            let mut view = self.handle.view.write();
             view.state = state;
             view.status.applied = applied;
         }
         self.publish(self.assigned_directory());
-        self.applied.fetch_max(applied, Ordering::Relaxed);
+        self.handle.applied.fetch_max(applied, Ordering::Relaxed);
         self.has_assignment.send_replace(true);
         self.notifications.assignment.send_modify(|revision| *revision += 1);
         self.notifications.revision.send_modify(|revision| *revision += 1);
@@ -174,29 +166,29 @@ impl Worker {
         let mut unanswered = 0;
         let mut has_leader = true;
         loop {
-            let RenewalHistory { leader, last_server: helped, .. } = *self.notifications.renewals.borrow();
+            let RenewalHistory { leader, last_server: helped, .. } = *self.handle.renewals.borrow();
             let near = leader.and(helped).or(*self.notifications.followed.borrow());
             let to = near.filter(|_| has_leader).or_else(|| self.server(attempt));
-            let agent = *self.notifications.agent.borrow();
+            let agent = self.handle.agent();
             let mut answer = match to {
-                Some(to) => self.transport.beat(to, agent).await.ok(),
+                Some(to) => self.handle.transport().beat(to, agent).await.ok(),
                 None => None,
             };
             has_leader = answer.as_ref().is_some_and(|beat| beat.leader.is_some());
             unanswered = if answer.is_some() { 0 } else { unanswered + 1 };
             if unanswered >= MAX_UNANSWERED {
                 unanswered = 0;
-                answer = self.transport.beat_configured().await;
+                answer = self.handle.transport().beat_configured().await;
             }
             self.on_heartbeat_response(answer);
             if !has_leader {
                 // Otherwise, once renewals stop succeeding, the last successful server would be used forever.
-                self.notifications.renewals.send_if_modified(|renewed| renewed.leader.take().is_some());
+                self.handle.renewals.send_if_modified(|renewed| renewed.leader.take().is_some());
                 attempt = attempt.wrapping_add(1);
                 attempt = attempt.wrapping_add(usize::from(self.server(attempt) == to));
             }
             if has_leader {
-                wait_for_heartbeat_due(self.notifications.renewals.subscribe(), HEARTBEAT_INTERVAL, |leader| {
+                wait_for_heartbeat_due(self.handle.renewals.subscribe(), HEARTBEAT_INTERVAL, |leader| {
                     self.set_leader_node(leader);
                 })
                 .await;
@@ -208,8 +200,8 @@ impl Worker {
 
     fn on_heartbeat_response(&self, beat: Option<Beat>) {
         let Some(Beat { leader, servers, applied }) = beat else { return self.set_leader(None) };
-        self.applied.fetch_max(applied, Ordering::Relaxed);
-        if applied > self.view.read().status.applied && servers.servers().next().is_some() {
+        self.handle.applied.fetch_max(applied, Ordering::Relaxed);
+        if applied > self.handle.view.read().status.applied && servers.servers().next().is_some() {
             self.add_servers(&servers);
         }
         self.set_leader_node(leader);
@@ -229,7 +221,7 @@ impl Worker {
 
     /// Returns the servers and this node according to the assignment, or as known at startup.
     fn assigned_directory(&self) -> Directory {
-        let state = &self.view.read().state;
+        let state = &self.handle.view.read().state;
         if state.cluster().is_some() {
             directory_of(state).servers_and(self.node_id)
         } else {
@@ -245,7 +237,7 @@ impl Worker {
 
     fn set_leader(&self, leader: Option<RaftId>) {
         if *self.notifications.leader.borrow() != leader {
-            let status = &mut self.view.write().status;
+            let status = &mut self.handle.view.write().status;
             status.set_leader(leader, status.term);
             self.notifications.leader.send_replace(leader);
             self.notifications.revision.send_modify(|revision| *revision += 1);

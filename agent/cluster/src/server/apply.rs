@@ -157,7 +157,7 @@ impl Server {
 
     fn send(&mut self, messages: Vec<Message>) {
         self.offer_snapshots(&messages);
-        self.transport.send(messages);
+        self.handle.transport.send(messages);
     }
 
     /// Applies committed entries in order, for at most a few milliseconds. Entries after a background apply wait until
@@ -361,7 +361,7 @@ impl Server {
     pub(super) fn set_applied(&mut self, position: Position) {
         self.applied = position.index;
         self.applied_term = Term(position.term);
-        self.shared_applied.store(position.index, Ordering::Relaxed);
+        self.handle.applied.store(position.index, Ordering::Relaxed);
     }
 
     fn position(&self) -> Position {

@@ -112,7 +112,7 @@ impl Server {
         }
         self.apply_queue.is_blocked = true;
         let view = self.view.clone();
-        let inbox = self.inbox.clone();
+        let inbox = self.handle.inbox.clone();
         let readers = std::mem::take(&mut self.apply_queue.readers);
         tokio::task::spawn_blocking(move || {
             let locked = view.read();
@@ -130,7 +130,7 @@ impl Server {
     pub(super) fn start_background_apply(&mut self, entry: Committed) {
         self.apply_queue.is_blocked = true;
         let view = self.view.clone();
-        let inbox = self.inbox.clone();
+        let inbox = self.handle.inbox.clone();
         let own = self.node_id;
         tokio::task::spawn_blocking(move || {
             let Content::Command(bytes) = &entry.content else {

@@ -14,7 +14,7 @@ impl Server {
     /// # Errors
     /// Fails if the feature level is unsupported or this server's state has diverged.
     pub(super) fn validate_state(&self, state: &State) -> Result<(), NodeError> {
-        let understands = self.supported_level;
+        let understands = self.handle.supported_level();
         if let Some(level) = state.level().filter(|level| *level > understands) {
             return Err(NodeError::TooOld { level, understands });
         }

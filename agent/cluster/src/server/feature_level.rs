@@ -49,7 +49,7 @@ impl Server {
                 agents.outlook(state, self.level_raise_delay_ticks, self.ticks),
             )
         };
-        self.notifications.outlook.send_replace(outlook);
+        self.handle.outlook.send_replace(outlook);
         if let Some(level) = next {
             self.raise_level(level);
         }

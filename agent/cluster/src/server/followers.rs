@@ -39,12 +39,7 @@ impl Server {
         let unresponsive: Vec<_> = peers.into_iter().map(|peer| peer.id).filter(unresponsive).collect();
         let directory = self.directory.borrow().clone();
         let lagging: Vec<_> = unresponsive.into_iter().filter_map(|raft| directory.node_of(raft)).collect();
-        self.notifications.lagging.send_if_modified(|known| {
-            *known != lagging && {
-                *known = lagging;
-                true
-            }
-        });
+        self.handle.lagging.send_replace(lagging);
     }
 }
 

@@ -1,6 +1,5 @@
 //! The interface to a node for the rest of the agent: reads, notifications and delivery of peer messages.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -28,22 +27,25 @@ use crate::transport::{
 #[derive(Clone)]
 pub struct Handle {
     node: NodeId,
-    supported_level: Level,
-    inbox: Sender<Input>,
-    view: SharedView,
+    pub(super) inbox: Sender<Input>,
+    pub(crate) view: SharedView,
     revisions: watch::Receiver<u64>,
     assignments: watch::Receiver<u64>,
     pub(super) leaders: watch::Receiver<Option<RaftId>>,
     pub(super) followed: watch::Receiver<Option<NodeId>>,
+    /// Recent results of this node's lease renewals. Workers only.
     pub(crate) renewals: watch::Sender<RenewalHistory>,
     pub(super) agent: watch::Sender<AgentInfo>,
+    /// Upcoming feature level last reported by the leader.
     pub(super) outlook: watch::Sender<Option<PendingUpgrade>>,
+    /// Lagging servers last reported by the leader.
     pub(super) lagging: watch::Sender<Vec<NodeId>>,
     margins: watch::Sender<Margins>,
     pub(super) transport: Arc<Transport>,
     pub(super) directory: watch::Receiver<Arc<Directory>>,
     pub(super) client: Arc<Client>,
-    pub(super) applied: Arc<AtomicU64>,
+    /// Highest applied index that this node knows of. The loop updates it.
+    pub(crate) applied: Arc<AtomicU64>,
     /// `None` on a worker.
     pub(super) serving: Option<WorkerService>,
 }
@@ -56,10 +58,8 @@ impl Handle {
         notifications: &Notifications,
         serving: Option<WorkerService>,
     ) -> Self {
-        notifications.agent.send_replace(AgentInfo { supported_level: common.supported_level, awaited_level: None });
         Self {
             node: common.node,
-            supported_level: common.supported_level,
             serving,
             inbox,
             view,
@@ -67,10 +67,10 @@ impl Handle {
             assignments: notifications.assignment.subscribe(),
             leaders: notifications.leader.subscribe(),
             followed: notifications.followed.subscribe(),
-            renewals: notifications.renewals.clone(),
-            agent: notifications.agent.clone(),
-            outlook: notifications.outlook.clone(),
-            lagging: notifications.lagging.clone(),
+            renewals: watch::Sender::default(),
+            agent: watch::Sender::new(AgentInfo { supported_level: common.supported_level, awaited_level: None }),
+            outlook: watch::Sender::default(),
+            lagging: watch::Sender::default(),
             margins: watch::Sender::default(),
             transport: common.transport.clone(),
             directory: common.directory.subscribe(),
@@ -79,23 +79,13 @@ impl Handle {
         }
     }
 
-    /// Returns the shared applied index, which the loop updates.
-    pub(crate) fn applied(&self) -> Arc<AtomicU64> {
-        self.applied.clone()
-    }
-
     pub fn node(&self) -> NodeId {
         self.node
     }
 
     /// Returns the newest feature level that this agent supports.
     pub fn supported_level(&self) -> Level {
-        self.supported_level
-    }
-
-    /// Returns the connection error for each member that this node cannot reach.
-    pub(super) fn faults(&self) -> BTreeMap<NodeId, String> {
-        self.transport.faults()
+        self.agent().supported_level
     }
 
     /// Returns the certificate that this node presents.
@@ -203,7 +193,7 @@ impl Handle {
     /// Proxies an API request to another node.
     ///
     /// # Errors
-    /// As [`Transport::pass_on`].
+    /// As [`Transport::proxy_request`].
     pub async fn proxy(&self, to: NodeId, request: ReplayRequest) -> Result<ApiResponse, ProxyError> {
         self.transport.proxy_request(to, request).await
     }

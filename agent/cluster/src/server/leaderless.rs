@@ -32,7 +32,7 @@ impl Handle {
     /// Returns a hint that lists the reachable and unreachable servers, if there is a leader outage and no majority is
     /// reachable.
     pub fn recovery_hint(&self) -> Option<String> {
-        let faults = self.faults();
+        let faults = self.transport.faults();
         let hint = self.read(|state, status| {
             let is_long = status.leaderless_since.is_some_and(|since| since.elapsed() >= OUTAGE_THRESHOLD);
             recovery_hint(state, status, &faults).filter(|_| is_long)

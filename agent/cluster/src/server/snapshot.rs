@@ -146,8 +146,8 @@ impl Server {
         self.snapshots.fetched = None;
         // Create the file here rather than in the task, so that an aborted fetch cannot take over its successor's file.
         let incoming = IncomingSnapshot::begin(self.store_dir.clone(), checkpoint).map_err(NodeError::SpoolSnapshot)?;
-        let transport = self.transport.clone();
-        let inbox = self.inbox.clone();
+        let transport = self.handle.transport.clone();
+        let inbox = self.handle.inbox.clone();
         let fetch = tokio::spawn(async move {
             let incoming = fetch(incoming, &transport, from, position).await;
             // The loop may have exited.
