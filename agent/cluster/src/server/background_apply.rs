@@ -98,9 +98,7 @@ impl Handle {
     /// # Errors
     /// `Busy`, `Stopped`.
     pub async fn copy_state(&self) -> Result<Arc<StateCopy>, ProposeError> {
-        let (reader, copy) = oneshot::channel();
-        self.send(Input::CopyState(reader))?;
-        copy.await.map_err(|_| ProposeError::Stopped)
+        self.request(Input::CopyState).await
     }
 }
 

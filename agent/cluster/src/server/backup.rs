@@ -32,10 +32,8 @@ impl Handle {
     /// # Errors
     /// `Stopped`, also if the cluster is not bootstrapped yet; `Busy`.
     pub async fn backup(&self) -> Result<BackupChunks, ProposeError> {
-        let (answer, response) = oneshot::channel();
-        self.send(Input::Checkpoint(answer))?;
-        let response = tokio::time::timeout(CHECKPOINT_TIMEOUT, response).await.map_err(|_| ProposeError::Busy)?;
-        let reader = response.map_err(|_| ProposeError::Stopped)?;
+        let checkpoint = tokio::time::timeout(CHECKPOINT_TIMEOUT, self.request(Input::Checkpoint));
+        let reader = checkpoint.await.map_err(|_| ProposeError::Busy)??;
         let about = self.read(|state, status| {
             let by: NodeName = state.nodes().get(&status.node)?.name.clone();
             Some(BackupHeader { level: state.level()?, position: reader.checkpoint().position, taken_at: now(), by })

@@ -113,8 +113,7 @@ impl Handle {
 
     /// Returns whether the event loop still handles input. Waits without a timeout.
     pub async fn is_responsive(&self) -> bool {
-        let (answer, response) = oneshot::channel();
-        self.send(Input::Ping(answer)).is_ok() && response.await.is_ok()
+        self.request(Input::Ping).await.is_ok()
     }
 
     /// Waits until this node has applied everything acknowledged anywhere before the call (Raft's `ReadIndex`).
@@ -122,15 +121,12 @@ impl Handle {
     /// # Errors
     /// `NotConfirmed` after [`PROPOSAL_TIMEOUT`] without a quorum.
     pub async fn barrier(&self) -> Result<(), ProposeError> {
-        let (answer, response) = oneshot::channel();
-        self.send(Input::Barrier(Waiter { deadline: (Instant::now() + PROPOSAL_TIMEOUT).into_std(), answer }))?;
-        match response.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => {
-                Err(ProposeError::NotConfirmed { seconds: PROPOSAL_TIMEOUT.as_secs(), way_out: self.recovery_hint() })
-            }
-            Err(_) => Err(ProposeError::Stopped),
-        }
+        let deadline = (Instant::now() + PROPOSAL_TIMEOUT).into_std();
+        let confirmed = self.request(|answer| Input::Barrier(Waiter { deadline, answer })).await?;
+        confirmed.map_err(|_| ProposeError::NotConfirmed {
+            seconds: PROPOSAL_TIMEOUT.as_secs(),
+            way_out: self.recovery_hint(),
+        })
     }
 
     /// Waits until the state contains the cluster: immediately after a restart, shortly after bootstrap or join.
@@ -173,11 +169,7 @@ impl Handle {
 
     /// Adds a self-introduced member to the directory. Returns when that is done or the loop has exited.
     pub async fn introduce(&self, node: NodeId, member: Member) {
-        let (done, is_done) = oneshot::channel();
-        if self.send(Input::Introduced(Box::new(Introduced { node, member, done }))).is_ok() {
-            // The loop may exit without responding.
-            let _ = is_done.await;
-        }
+        let _ = self.request(|done| Input::Introduced(Box::new(Introduced { node, member, done }))).await;
     }
 
     /// Returns the other known servers in the order in which to try them, leader first.
@@ -201,9 +193,7 @@ impl Handle {
     /// Returns the rows of the snapshot at `position`, if it was announced to node `from`.
     pub async fn snapshot(&self, from: NodeId, position: Position) -> Option<Arc<dyn SnapshotRows>> {
         let peer = self.directory.borrow().get(from)?.raft?;
-        let (answer, response) = oneshot::channel();
-        self.send(Input::ServeSnapshot(SnapshotRequest { peer, position, answer })).ok()?;
-        response.await.ok()?
+        self.request(|answer| Input::ServeSnapshot(SnapshotRequest { peer, position, answer })).await.ok()?
     }
 
     /// Returns whether this node believes that it is the leader.
@@ -218,9 +208,7 @@ impl Handle {
     /// Returns a message for the user.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, String> {
         let mut leaders = self.leaders.clone();
-        let (answer, response) = oneshot::channel();
-        self.send(Input::Transfer { to, answer }).map_err(|error| error.to_string())?;
-        let raft = response.await.map_err(|_| ProposeError::Stopped.to_string())??;
+        let raft = self.request(|answer| Input::Transfer { to, answer }).await.map_err(|error| error.to_string())??;
         let leads = tokio::time::timeout(PROPOSAL_TIMEOUT, leaders.wait_for(|leader| *leader == Some(raft))).await;
         let node = self.directory.borrow().node_of(raft);
         match (leads, node) {
@@ -237,6 +225,13 @@ impl Handle {
     pub async fn stop(&self) {
         // A full inbox drains quickly, so this message waits for capacity instead of being dropped.
         let _ = self.inbox.send(Input::Stop).await;
+    }
+
+    /// Sends the input that `input` builds around a response channel, and waits for the response.
+    pub(super) async fn request<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> Result<T, ProposeError> {
+        let (answer, response) = oneshot::channel();
+        self.send(input(answer))?;
+        response.await.map_err(|_| ProposeError::Stopped)
     }
 
     pub(super) fn send(&self, input: Input) -> Result<(), ProposeError> {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use blixard_core::types::{NodeEpoch, NodeId};
 use blixard_sys::boot_time;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::reads::{Heartbeats, Read};
@@ -114,11 +113,9 @@ impl Handle {
     /// # Errors
     /// `NoLeader` if this node is not the leader, or no quorum confirms its leadership within a second.
     pub async fn handle_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
-        let (answer, response) = oneshot::channel();
-        let waiting = Waiter { deadline: (Instant::now() + QUORUM_TIMEOUT).into_std(), answer };
-        let heartbeats = Heartbeats { heartbeats, waiting };
-        self.send(Input::Heartbeats(heartbeats)).map_err(|_| LeaseError::NoLeader)?;
-        match response.await {
+        let deadline = (Instant::now() + QUORUM_TIMEOUT).into_std();
+        let input = |answer| Input::Heartbeats(Heartbeats { heartbeats, waiting: Waiter { deadline, answer } });
+        match self.request(input).await {
             Ok(Ok(denials)) => Ok(denials),
             _ => Err(LeaseError::NoLeader),
         }

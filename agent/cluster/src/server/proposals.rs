@@ -147,11 +147,10 @@ impl Handle {
         match self.propose_here(command, request, deadline).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(AttemptError::Unknown)) => Err(ForwardError::OutcomeUnknown { to: self.node() }),
-            Ok(Err(AttemptError::NotLeader(_) | AttemptError::Lost)) => {
+            // If this node has stopped, another server will become the leader.
+            Ok(Err(AttemptError::NotLeader(_) | AttemptError::Lost)) | Err(ProposeError::Stopped) => {
                 Err(ForwardError::NotLeader { to: self.node(), leader: None })
             }
-            // Another server will become the leader.
-            Err(ProposeError::Stopped) => Err(ForwardError::NotLeader { to: self.node(), leader: None }),
             Err(error) => Err(ForwardError::Refused { to: self.node(), reason: error.to_string() }),
         }
     }
