@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use blixard_core::driver::wire;
@@ -61,27 +61,21 @@ struct Table {
 struct Link {
     member: Member,
     queue: mpsc::Sender<Queued>,
-    queued_bytes: Arc<AtomicUsize>,
     channel: LazyChannel,
-    /// Notified when the peer connects to this node, which shows that the peer is reachable.
-    peer_connected: Arc<Notify>,
-    fault: Fault,
+    state: Arc<LinkState>,
     /// Dropped with the link, which cancels the link's task.
     _alive: watch::Sender<()>,
 }
 
-/// The reason why a link's last stream ended, cleared when the peer is reached. Clones share the value.
-#[derive(Clone)]
-struct Fault(Arc<Mutex<Option<String>>>);
-
-impl Fault {
-    fn set(&self, reason: Option<String>) {
-        *self.0.lock().expect("the lock is not poisoned") = reason;
-    }
-
-    fn get(&self) -> Option<String> {
-        self.0.lock().expect("the lock is not poisoned").clone()
-    }
+/// What a link shares with its task and its connector.
+#[derive(Default)]
+struct LinkState {
+    queued_bytes: AtomicUsize,
+    connected: AtomicBool,
+    /// Notified when the peer connects to this node, which shows that the peer is reachable.
+    peer_connected: Notify,
+    /// The reason why the last stream ended, cleared when the peer is reached.
+    fault: watch::Sender<Option<String>>,
 }
 
 struct Queued {
@@ -131,14 +125,14 @@ impl Links {
     /// Returns the unreachable members, each with the reason.
     pub fn faults(&self) -> BTreeMap<NodeId, String> {
         let table = self.0.read().expect("the lock is not poisoned");
-        table.links.iter().filter_map(|(node, link)| Some((*node, link.fault.get()?))).collect()
+        table.links.iter().filter_map(|(node, link)| Some((*node, link.state.fault.borrow().clone()?))).collect()
     }
 
     /// Ends the link's backoff early, because its peer has connected to this node.
     pub fn peer_connected(&self, node: NodeId) {
         let table = self.0.read().expect("the lock is not poisoned");
         if let Some(link) = table.links.get(&node) {
-            link.peer_connected.notify_one();
+            link.state.peer_connected.notify_one();
         }
     }
 
@@ -154,11 +148,11 @@ impl Link {
             error!(peer = %self.member.name, bytes, limit = MAX_MESSAGE_BYTES, "dropped an oversized Raft message");
             return false;
         }
-        let waiting = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let waiting = self.state.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         if waiting + bytes <= QUEUE_BYTES && self.queue.try_send(Queued { message, bytes }).is_ok() {
             return true;
         }
-        self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.state.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         false
     }
 }
@@ -214,24 +208,21 @@ impl Table {
 }
 
 fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc<Shared>) -> Link {
-    let connected = Arc::new(AtomicBool::new(false));
-    let fault = Fault(Arc::new(Mutex::new(Some("not connected yet".to_owned()))));
+    let state = Arc::new(LinkState::default());
+    state.fault.send_replace(Some("not connected yet".to_owned()));
     let (alive, mut gone) = watch::channel(());
     let reached = {
         let name = member.name.clone();
-        let connected = connected.clone();
-        let fault = fault.clone();
+        let state = state.clone();
         move |address: &Address| {
-            fault.set(None);
-            if !connected.swap(true, Ordering::Relaxed) {
+            state.fault.send_replace(None);
+            if !state.connected.swap(true, Ordering::Relaxed) {
                 info!(peer = %name, %address, "connected to peer");
             }
         }
     };
     let channel = lazy_channel(node, &member, reached, shared, gone.clone());
     let (queue, waiting) = mpsc::channel(QUEUE_MESSAGES);
-    let queued_bytes = Arc::new(AtomicUsize::new(0));
-    let peer_connected = Arc::new(Notify::new());
     // Every server sends Raft messages, even if it is still replaying its log and its state does not list it as a
     // server yet.
     if let Some(raft) = shared.raft() {
@@ -244,11 +235,8 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
             introduction: Member { name, address, raft: Some(raft) }.encode(own.node),
             hello: Hello { incarnation: shared.incarnation, token: 0 },
             channel: channel.acquire(),
-            connected,
             queue: waiting,
-            queued_bytes: queued_bytes.clone(),
-            peer_connected: peer_connected.clone(),
-            fault: fault.clone(),
+            state: state.clone(),
             inbound: shared.inbound.clone(),
         };
         shared.tasks.spawn(async move {
@@ -258,7 +246,7 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
             }
         });
     }
-    Link { member, queue, queued_bytes, channel, peer_connected, fault, _alive: alive }
+    Link { member, queue, channel, state, _alive: alive }
 }
 
 /// Creates a connection that opens on first use, presents this node's certificate as of that time, and closes when the
@@ -321,11 +309,8 @@ struct RaftSender {
     introduction: proto::Member,
     hello: Hello,
     channel: Channel,
-    connected: Arc<AtomicBool>,
     queue: mpsc::Receiver<Queued>,
-    queued_bytes: Arc<AtomicUsize>,
-    peer_connected: Arc<Notify>,
-    fault: Fault,
+    state: Arc<LinkState>,
     inbound: Arc<dyn Inbound>,
 }
 
@@ -350,10 +335,10 @@ impl RaftSender {
                 RaftStreamEnd::Challenged(_) => "the peer rejected this process's proof of identity".to_owned(),
                 RaftStreamEnd::Failed(reason) => reason,
             };
-            self.fault.set(Some(reason.clone()));
+            self.state.fault.send_replace(Some(reason.clone()));
             // Warn only once about a peer that ends every stream immediately.
             let lasted = started.elapsed() > MAX_BACKOFF * 4;
-            if !warned || (lasted && self.connected.swap(false, Ordering::Relaxed)) {
+            if !warned || (lasted && self.state.connected.swap(false, Ordering::Relaxed)) {
                 warn!(peer = %self.member.name, address = %self.member.address, reason, "peer is unreachable");
                 warned = true;
             } else {
@@ -389,7 +374,7 @@ impl RaftSender {
                     return permit.send(self.hello());
                 }
                 let Some(first) = self.queue.recv().await else { return is_ending.await };
-                permit.send(batch(first, &mut self.queue, &self.queued_bytes, self.cluster, self.own));
+                permit.send(batch(first, &mut self.queue, &self.state.queued_bytes, self.cluster, self.own));
             };
             tokio::select! {
                 ended = &mut call => return self.handle_end(ended.map(tonic::Response::into_inner)),
@@ -436,7 +421,7 @@ impl RaftSender {
     /// never back off.
     async fn drop_queued_for(&mut self, backoff: Duration, earliest: Instant) {
         let peer_connected = async {
-            self.peer_connected.notified().await;
+            self.state.peer_connected.notified().await;
             tokio::time::sleep_until(earliest).await;
         };
         let over = tokio::time::sleep(backoff);
@@ -446,7 +431,7 @@ impl RaftSender {
                 () = &mut over => return,
                 () = &mut peer_connected => return,
                 queued = self.queue.recv() => match queued {
-                    Some(Queued { bytes, .. }) => self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed),
+                    Some(Queued { bytes, .. }) => self.state.queued_bytes.fetch_sub(bytes, Ordering::Relaxed),
                     None => return,
                 },
             };
