@@ -9,6 +9,7 @@
 //! A nonce belongs to one connection and is valid for 30 s. An Admit therefore cannot be replayed on another
 //! connection, and there are never more nonces than connections.
 
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,10 +116,6 @@ pub struct JoinService {
 }
 
 impl JoinService {
-    pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
-    }
-
     /// Counts a join attempt, and refuses it if the rate limit is exceeded.
     pub(super) fn count_attempt(&self, caller: &Caller) -> Result<(), Status> {
         let counted = self.shared.rate_limiter.count_attempt(caller.remote.ip(), Instant::now());
@@ -176,7 +173,7 @@ impl Join for JoinService {
             joiner_nonce: nonce,
             server_nonce: random::<NONCE_BYTES>().to_vec(),
             leaf: caller.leaf,
-            joiner: name.parse().map_err(|error| invalid(&error))?,
+            joiner: parse(&name)?,
             server: self.shared.own.name.clone(),
             cluster: self.shared.inbound.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
             servers: hash_of_names(&self.shared.servers).to_string(),
@@ -203,19 +200,10 @@ impl Join for JoinService {
         self.count_attempt(&caller)?;
         let request = request.into_inner();
         let role = role_of(request.role());
-        let AdmitRequest {
-            name,
-            address,
-            request,
-            proof,
-            understands: supported_level,
-            was_in: previous_epoch,
-            declared,
-            ..
-        } = request;
-        let address: Address = address.parse().map_err(|error| invalid(&error))?;
+        let AdmitRequest { name, address, request, proof, understands, was_in, declared, .. } = request;
+        let address: Address = parse(&address)?;
         let (credential, what) = if let Some(key) = declared {
-            let key = key.parse().map_err(|error| invalid(&error))?;
+            let key = parse(&key)?;
             let proved = transcript.verify_signature(&key, &address, &request, &proof);
             (proved.then_some(Credential::Key(key)), "possession of the declared key")
         } else {
@@ -234,9 +222,9 @@ impl Join for JoinService {
         if !is_unverified {
             self.refund_attempt(&caller);
         }
-        let previous_epoch = previous_epoch.map(|epoch| epoch.parse()).transpose().map_err(|error| invalid(&error))?;
+        let previous_epoch = was_in.as_deref().map(parse).transpose()?;
         let name = transcript.joiner;
-        let supported_level = Level(supported_level);
+        let supported_level = Level(understands);
         let candidate = Candidate { name, address, request, supported_level, role, previous_epoch, credential };
         let reply = self.decide(candidate).await;
         if is_unverified && matches!(reply, Reply::Admitted(_)) {
@@ -275,8 +263,9 @@ pub fn encode_role(role: NodeRole) -> proto::Role {
     }
 }
 
-pub(super) fn invalid(error: &InvalidValue) -> Status {
-    Status::invalid_argument(error.to_string())
+/// Parses a field of a request.
+pub(super) fn parse<T: FromStr<Err = InvalidValue>>(field: &str) -> Result<T, Status> {
+    T::from_str(field).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 impl From<Issued> for proto::Issued {

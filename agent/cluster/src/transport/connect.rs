@@ -133,13 +133,24 @@ pub fn had_connection(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Runs HTTP/2 over `stream` without reconnecting, because checks and proofs are valid only for this connection.
-pub async fn channel_over(stream: TlsStream<TcpStream>, tasks: &Tasks) -> Result<Channel, tonic::transport::Error> {
+pub async fn channel_over(stream: TlsStream<TcpStream>) -> Result<(Channel, ConnectionGuard), tonic::transport::Error> {
     let mut once = Some(TokioIo::new(stream));
     let connector = tower::service_fn(move |_| {
         let stream = once.take().ok_or_else(|| std::io::Error::other("the connection was lost"));
         async { stream }
     });
-    endpoint(tasks.clone()).connect_with_connector(connector).await
+    let tasks = ConnectionGuard(Tasks::default());
+    let channel = endpoint(tasks.0.clone()).connect_with_connector(connector).await?;
+    Ok((channel, tasks))
+}
+
+/// Cancels the tasks of one connection when dropped.
+pub struct ConnectionGuard(Tasks);
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        self.0.begin_close();
+    }
 }
 
 #[cfg(test)]

@@ -12,9 +12,8 @@ use futures_util::stream::BoxStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::join::ConnectionGuard;
 use super::link::describe;
-use super::{Directory, MAX_ASSIGNMENT_BYTES, Member, Tasks, Transport, agent_info, connect};
+use super::{Directory, MAX_ASSIGNMENT_BYTES, Member, Transport, agent_info, connect};
 use crate::pki::{Clock, ExpectedPeer, NodeIdentity, member_client};
 
 /// Timeout for the response to a beat.
@@ -117,9 +116,8 @@ async fn beat_at(address: &Address, identity: &NodeIdentity, clock: Clock) -> Op
     let mut config = member_client(identity, ExpectedPeer::AnyMember).ok()?;
     config.time_provider = Arc::new(clock);
     let stream = connect::connect(address, Arc::new(config)).await.ok()?;
-    let tasks = ConnectionGuard(Tasks::default());
     let call = async {
-        let channel = connect::channel_over(stream, &tasks.0).await.ok()?;
+        let (channel, _tasks) = connect::channel_over(stream).await.ok()?;
         PeerClient::new(channel).beat(BeatRequest::default()).await.ok()
     };
     let reply = tokio::time::timeout(BEAT_TIMEOUT, call).await.ok()??;

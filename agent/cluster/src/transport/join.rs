@@ -20,9 +20,9 @@ use rustls::ClientConfig;
 use tonic::transport::Channel;
 
 use super::admission::{ADMIT_TIMEOUT, NONCE_BYTES, Transcript, encode_role, hash_of_names};
-use super::connect::{self, ConnectError};
+use super::connect::{self, ConnectError, ConnectionGuard};
 use super::link::describe;
-use super::{Directory, Member, Tasks, directory};
+use super::{Directory, Member, directory};
 use crate::pki::{
     ClusterSecret, HostKey, IdentityError, InvisibleDifference, Issued, NodeIdentity, NodeKey, PeerError, Secrets,
     joining_client, random, unverified_client,
@@ -276,15 +276,6 @@ impl From<proto::Issued> for Issued {
     }
 }
 
-/// Cancels the tasks of one connection when dropped.
-pub(super) struct ConnectionGuard(pub Tasks);
-
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        self.0.begin_close();
-    }
-}
-
 /// Sends Hello and verifies that the server proves one of `secrets`. Returns the session and that secret.
 async fn authenticate_server<'a>(
     server: &Server,
@@ -313,20 +304,18 @@ async fn send_hello(
     let stream = connect::connect(&server.address, Arc::new(client)).await?;
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let leaf = Hash::of(certificates.first().map_or(&[][..], |certificate| certificate));
-    let tasks = ConnectionGuard(Tasks::default());
     let call_failed = |reason| HelloError::Call { server: server.clone(), reason };
 
     let hello = async {
-        let channel =
-            connect::channel_over(stream, &tasks.0).await.map_err(|error| call_failed(error_chain(&error)))?;
+        let (channel, tasks) = connect::channel_over(stream).await.map_err(|error| call_failed(error_chain(&error)))?;
         let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
         let nonce = random::<NONCE_BYTES>().to_vec();
         let request = HelloRequest { nonce: nonce.clone(), name: own.to_string() };
         let reply = client.hello(request).await.map_err(|status| call_failed(describe(&status)))?;
-        Ok::<_, HelloError>((client, nonce, reply.into_inner()))
+        Ok::<_, HelloError>((client, tasks, nonce, reply.into_inner()))
     };
     let timed_out = |_| HelloError::TimedOut { server: server.clone() };
-    let (client, nonce, reply) = tokio::time::timeout(HELLO_TIMEOUT, hello).await.map_err(timed_out)??;
+    let (client, tasks, nonce, reply) = tokio::time::timeout(HELLO_TIMEOUT, hello).await.map_err(timed_out)??;
 
     let invalid_response =
         |what: InvalidValue| HelloError::InvalidResponse { server: server.clone(), what: what.to_string() };

@@ -84,8 +84,8 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Accepts connections until the future is dropped.
 pub async fn run(listener: TcpListener, shared: Arc<Shared>) {
-    let peer = PeerServer::new(PeerService::new(shared.clone()));
-    let join = JoinServer::new(JoinService::new(shared.clone()));
+    let peer = PeerServer::new(PeerService { shared: shared.clone() });
+    let join = JoinServer::new(JoinService { shared: shared.clone() });
     let port = Arc::new(Listener {
         peer: peer.max_decoding_message_size(MAX_FRAME_BYTES).max_encoding_message_size(MAX_ASSIGNMENT_BYTES),
         join: join.max_decoding_message_size(MAX_JOIN_BYTES),

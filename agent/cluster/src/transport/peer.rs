@@ -44,10 +44,6 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
-    }
-
     /// Returns the calling member, this node and their cluster.
     pub(super) fn authenticate<T>(&self, request: &Request<T>) -> Result<(NodeId, NodeId, ClusterId), Status> {
         let caller = request.extensions().get::<Caller>().expect("the listener adds the caller to each request");

@@ -13,12 +13,10 @@ use blixard_proto::peer::{AdmitReply, RedeemRequest};
 use blixard_sys::error_chain;
 use tonic::{Request, Response, Status};
 
-use super::admission::{ADMIT_TIMEOUT, JoinService, caller, encode_role, invalid, role_of};
-use super::join::{
-    ConnectionGuard, HELLO_TIMEOUT, HelloError, JoinError, JoinParams, Joined, MAX_ADMIT_REPLY_BYTES, not_found,
-};
+use super::admission::{ADMIT_TIMEOUT, JoinService, caller, encode_role, parse, role_of};
+use super::join::{HELLO_TIMEOUT, HelloError, JoinError, JoinParams, Joined, MAX_ADMIT_REPLY_BYTES, not_found};
 use super::link::describe;
-use super::{Candidate, Credential, Tasks, connect};
+use super::{Candidate, Credential, connect};
 use crate::pki::{JoinToken, joining_client};
 
 /// Joins the token's cluster through `server`.
@@ -32,7 +30,6 @@ pub async fn redeem(server: &Server, token: &JoinToken, params: &JoinParams) -> 
     let hello_failed = |source| not_found(&server(), "the token in cluster.token_file", source);
     let stream = connect::connect(&server().address, Arc::new(joining_client(token.anchor))).await;
     let stream = stream.map_err(|error| hello_failed(HelloError::Connect(error)))?;
-    let tasks = ConnectionGuard(Tasks::default());
     let request = RedeemRequest {
         token: token.id.0,
         secret: token.secret.as_bytes().to_vec(),
@@ -45,7 +42,7 @@ pub async fn redeem(server: &Server, token: &JoinToken, params: &JoinParams) -> 
         role: encode_role(*role).into(),
     };
     let call = async {
-        let channel = connect::channel_over(stream, &tasks.0).await.map_err(|error| error_chain(&error))?;
+        let (channel, _tasks) = connect::channel_over(stream).await.map_err(|error| error_chain(&error))?;
         let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
         client.redeem(request).await.map_err(|status| describe(&status))
     };
@@ -61,23 +58,13 @@ impl JoinService {
         self.count_attempt(&caller)?;
         let request = request.into_inner();
         let role = role_of(request.role());
-        let RedeemRequest {
-            token,
-            secret,
-            expires,
-            name,
-            address,
-            request,
-            understands: supported_level,
-            was_in: previous_epoch,
-            ..
-        } = request;
+        let RedeemRequest { token, secret, expires, name, address, request, understands, was_in, .. } = request;
         let credential =
             Credential::Token { id: TokenId(token), secret: Hash::of(&secret), expires: Timestamp(expires) };
-        let name = name.parse().map_err(|error| invalid(&error))?;
-        let address = address.parse().map_err(|error| invalid(&error))?;
-        let previous_epoch = previous_epoch.map(|epoch| epoch.parse()).transpose().map_err(|error| invalid(&error))?;
-        let supported_level = Level(supported_level);
+        let name = parse(&name)?;
+        let address = parse(&address)?;
+        let previous_epoch = was_in.as_deref().map(parse).transpose()?;
+        let supported_level = Level(understands);
         let candidate = Candidate { name, address, request, supported_level, role, previous_epoch, credential };
         let reply = self.decide(candidate).await;
         if matches!(reply, Reply::Admitted(_)) {

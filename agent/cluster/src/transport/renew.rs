@@ -11,11 +11,10 @@ use blixard_proto::peer::{RenewReply, RenewRequest};
 use blixard_sys::error_chain;
 use tonic::{Request, Response, Status};
 
+use super::Transport;
 use super::admission::{JoinService, caller};
 use super::connect::{self, ConnectError};
-use super::join::ConnectionGuard;
 use super::link::describe;
-use super::{Tasks, Transport};
 use crate::pki::{Clock, IdentityError, NodeIdentity, TlsError, renewing_client};
 
 /// Timeout for a server's response, excluding the time to connect.
@@ -84,9 +83,8 @@ pub async fn renew(
     let refused = |reason| RenewError::Refused { address: address.clone(), reason };
     let request = RenewRequest { request: request.to_vec(), issuer: issuer.to_bytes().to_vec(), node: identity.node.0 };
     let stream = connect::connect(address, Arc::new(config)).await.map_err(RenewError::Connect)?;
-    let tasks = ConnectionGuard(Tasks::default());
     let call = async {
-        let channel = connect::channel_over(stream, &tasks.0).await.map_err(|error| error_chain(&error))?;
+        let (channel, _tasks) = connect::channel_over(stream).await.map_err(|error| error_chain(&error))?;
         JoinClient::new(channel).renew(request).await.map_err(|status| describe(&status))
     };
     let timed_out = |_| RenewError::TimedOut { address: address.clone() };
