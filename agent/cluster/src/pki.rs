@@ -30,6 +30,7 @@ pub use clock::Clock;
 pub use host_key::{HostKey, HostKeyError, verify_signature};
 pub use lookalikes::InvisibleDifference;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
+use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 pub use secret::{ClusterSecret, MIN_SECRET, SecretError};
 pub use secrets::Secrets;
@@ -63,7 +64,7 @@ pub fn generate_cluster_id() -> ClusterId {
 /// Returns `N` bytes from the system's random source.
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    secret::fill_random(&mut bytes);
+    SystemRandom::new().fill(&mut bytes).expect("the kernel's random source never fails once it is seeded");
     bytes
 }
 

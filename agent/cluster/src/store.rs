@@ -346,7 +346,9 @@ impl<H: StoreDir> Store<H> {
     ) -> Result<(), StoreError> {
         let before = self.checkpoint().position;
         assert!(checkpoint.position >= before, "entries are applied in order: {checkpoint:?} after {before:?}");
-        Self::check_order(checkpoint, commit)?;
+        if commit.index() < checkpoint.position.index {
+            return Err(StoreError::AheadOfLog { applied: checkpoint.position.index, commit: commit.index() });
+        }
         match self.snapshot.take() {
             Some(snapshot) => return self.rebuild_from_snapshot(snapshot, changes, checkpoint),
             None => self.write(|transaction| put(transaction, changes, checkpoint))?,
@@ -417,12 +419,6 @@ impl<H: StoreDir> Store<H> {
     /// Returns whether the store has never contained a row.
     pub fn is_uninitialised(&self) -> bool {
         *self.checkpoint() == Checkpoint::default()
-    }
-
-    fn check_order(checkpoint: &Checkpoint, commit: CommitOnDisk) -> Result<(), StoreError> {
-        let applied = checkpoint.position.index;
-        let commit = commit.index();
-        if commit < applied { Err(StoreError::AheadOfLog { applied, commit }) } else { Ok(()) }
     }
 
     fn write(&mut self, write: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>) -> Result<(), StoreError> {

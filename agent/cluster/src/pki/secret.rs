@@ -7,7 +7,6 @@ use blixard_core::limits::SECRET_FILE;
 use blixard_core::types::SecretId;
 use blixard_sys::input::read_bounded;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::rand::SecureRandom;
 use ring::{hkdf, hmac};
 
 use super::lookalikes::{InvisibleDifference, lookalikes};
@@ -162,11 +161,6 @@ pub(super) fn transcript(label: &str, parts: &[&[u8]]) -> Vec<u8> {
         bytes.extend_from_slice(part);
     }
     bytes
-}
-
-/// Fills `bytes` from the system's random source.
-pub(super) fn fill_random(bytes: &mut [u8]) {
-    ring::rand::SystemRandom::new().fill(bytes).expect("the kernel's random source never fails once it is seeded");
 }
 
 #[cfg(test)]

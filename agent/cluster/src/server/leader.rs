@@ -84,20 +84,16 @@ pub(super) struct LeaderState {
 impl LeaderState {
     /// Returns the state of a newly elected leader. It rechecks everything, because its predecessor may not have.
     pub fn new(check_at: u64) -> Self {
-        let pass = Pass::finished();
-        let listen_at = 0;
-        let look_at = 0;
-        let roll_at = 0;
         Self {
             dirty: true,
-            pass,
+            pass: Pass::finished(),
             clock: ClockMonitor::default(),
             in_flight: InFlight::default(),
             transferring: false,
             pending_decisions: Vec::new(),
-            next_liveness_tick: listen_at,
-            next_membership_tick: look_at,
-            next_rollout_tick: roll_at,
+            next_liveness_tick: 0,
+            next_membership_tick: 0,
+            next_rollout_tick: 0,
             next_sweep_tick: 0,
             next_consistency_tick: check_at,
         }

@@ -90,10 +90,7 @@ impl WalDir {
         let open = || {
             let missing: Vec<&Path> = path.ancestors().take_while(|directory| !directory.exists()).collect();
             fs::create_dir_all(&path)?;
-            for parent in missing.iter().filter_map(|made| made.parent()) {
-                let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-                durable::sync_directory(parent)?;
-            }
+            missing.into_iter().filter(|made| made.parent().is_some()).try_for_each(durable::sync_parent)?;
             let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK))?;
             Ok((File::open(&path)?, lock))
         };
@@ -104,16 +101,13 @@ impl WalDir {
             Err(TryLockError::Error(source)) => Err(WalError::OpenDirectory { path, source }),
         }
     }
-}
 
-impl WalDir {
     /// Deletes the WAL permanently.
     ///
     /// # Errors
     /// Fails if the directory cannot be removed.
     pub fn remove(self) -> Result<(), WalError> {
-        let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let removed = fs::remove_dir_all(&self.path).and_then(|()| durable::sync_directory(parent));
+        let removed = fs::remove_dir_all(&self.path).and_then(|()| durable::sync_parent(&self.path));
         removed.map_err(|source| WalError::OpenDirectory { path: self.path.clone(), source })
     }
 }
