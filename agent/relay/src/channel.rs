@@ -55,9 +55,7 @@ impl Channel {
         }
         let name = ServerName::try_from("blixard").expect("the name is valid");
         let tls = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
-        let mut channel = Self::new(tls.into(), socket?)?;
-        channel.wait_until(|channel| Ok((!channel.tls.is_handshaking()).then_some(())))?;
-        Ok(channel)
+        Self::handshake(tls.into(), socket?)
     }
 
     /// Accepts a connection from a member, and returns it with that member. Blocks for a bounded time.
@@ -65,8 +63,8 @@ impl Channel {
         let identity = identity(run_dir)?;
         let mut config = Arc::unwrap_or_clone(pki::member_server(&identity).map_err(io::Error::other)?.config);
         config.alpn_protocols = vec![PROTOCOL.to_vec(), crate::migration::wire::PROTOCOL.to_vec()];
-        let mut channel = Self::new(ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?.into(), socket)?;
-        channel.wait_until(|channel| Ok((!channel.tls.is_handshaking()).then_some(())))?;
+        let channel =
+            Self::handshake(ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?.into(), socket)?;
         // The members' configuration also admits anonymous clients, which come to join.
         let certificate = channel.tls.peer_certificates().and_then(<[_]>::first);
         let certificate = certificate.ok_or_else(|| io::Error::other("the peer has no certificate"))?;
@@ -83,12 +81,14 @@ impl Channel {
         self.wait_until(|channel| Ok(channel.next()?.map(|(message, payload)| (message, payload.to_vec()))))
     }
 
-    fn new(mut tls: Connection, socket: TcpStream) -> io::Result<Self> {
+    fn handshake(mut tls: Connection, socket: TcpStream) -> io::Result<Self> {
         socket.set_nodelay(true)?;
         socket.set_nonblocking(true)?;
         // The sender limits its unanswered requests.
         tls.set_buffer_limit(None);
-        Ok(Self { tls, socket, encrypted: vec![0; READ_BYTES], input: Vec::new(), consumed: 0 })
+        let mut channel = Self { tls, socket, encrypted: vec![0; READ_BYTES], input: Vec::new(), consumed: 0 };
+        channel.wait_until(|channel| Ok((!channel.tls.is_handshaking()).then_some(())))?;
+        Ok(channel)
     }
 
     fn wait_until<T>(&mut self, mut result: impl FnMut(&mut Self) -> io::Result<Option<T>>) -> io::Result<T> {

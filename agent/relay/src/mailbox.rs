@@ -50,10 +50,10 @@ pub struct Mailbox<I = Inbox> {
     event: OwnedFd,
 }
 
-impl<I: Default + Send + 'static> Mailbox<I> {
-    pub fn new() -> io::Result<Arc<Self>> {
+impl<I: Send + 'static> Mailbox<I> {
+    pub fn new(inbox: I) -> io::Result<Arc<Self>> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Arc::new(Self { inbox: Mutex::default(), event }))
+        Ok(Arc::new(Self { inbox: Mutex::new(inbox), event }))
     }
 
     pub fn lock(&self) -> MutexGuard<'_, I> {

@@ -183,7 +183,11 @@ fn sanitise(message: &str) -> String {
 }
 
 fn failed(error: impl std::error::Error + 'static) -> Failure {
-    Failure::Error(sanitise(&error_chain(&error)))
+    failed_with(&error_chain(&error))
+}
+
+fn failed_with(message: &str) -> Failure {
+    Failure::Error(sanitise(message))
 }
 
 /// Returns a connected pair of sockets: this process's end, and QEMU's.

@@ -89,13 +89,17 @@ pub trait Hypervisors: Send + Sync {
     ///
     /// # Errors
     /// The monitor does not respond.
-    fn count_mirrors(&self, instance: &InstanceId, pid: i32) -> Result<usize, MirrorError>;
+    fn count_mirrors(&self, instance: &InstanceId, pid: i32) -> Result<usize, MirrorError> {
+        count_mirrors(&mut self.monitor(instance, pid)?)
+    }
 
     /// Removes all mirrors.
     ///
     /// # Errors
     /// The monitor does not respond.
-    fn detach(&self, instance: &InstanceId, pid: i32) -> Result<(), MirrorError>;
+    fn detach(&self, instance: &InstanceId, pid: i32) -> Result<(), MirrorError> {
+        detach(&mut self.monitor(instance, pid)?)
+    }
 }
 
 /// The hypervisors in this host's units, whose working directories are in the given directory.
@@ -138,14 +142,6 @@ impl Hypervisors for Units {
 
     fn attach(&self, instance: &InstanceId, pid: i32, images: &[(String, u64)]) -> Result<Vec<String>, MirrorError> {
         attach(&mut self.monitor(instance, pid)?, &self.directory(instance), images)
-    }
-
-    fn count_mirrors(&self, instance: &InstanceId, pid: i32) -> Result<usize, MirrorError> {
-        count_mirrors(&mut self.monitor(instance, pid)?)
-    }
-
-    fn detach(&self, instance: &InstanceId, pid: i32) -> Result<(), MirrorError> {
-        detach(&mut self.monitor(instance, pid)?)
     }
 }
 
@@ -195,20 +191,14 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
 }
 
 /// See [`Hypervisors::count_mirrors`].
-///
-/// # Errors
-/// The monitor does not respond.
-pub fn count_mirrors(monitor: &mut Monitor) -> Result<usize, MirrorError> {
+fn count_mirrors(monitor: &mut Monitor) -> Result<usize, MirrorError> {
     let is_active = |job: &&Value| job["actively-synced"] == true && job["io-status"] == "ok";
     let is_ready = |job: &&Value| job["status"] == "ready" || job["status"] == "standby";
     Ok(own(monitor, "query-block-jobs", "device")?.iter().filter(is_active).filter(is_ready).count())
 }
 
 /// See [`Hypervisors::detach`].
-///
-/// # Errors
-/// The monitor does not respond.
-pub fn detach(monitor: &mut Monitor) -> Result<(), MirrorError> {
+fn detach(monitor: &mut Monitor) -> Result<(), MirrorError> {
     wait_until(|| {
         let jobs = own(monitor, "query-jobs", "id")?;
         for job in &jobs {

@@ -88,7 +88,7 @@ impl Relay {
             arrivals: Mutex::default(),
             workers: Mutex::default(),
             migrators: Mutex::default(),
-            mailbox: Mailbox::new()?,
+            mailbox: Mailbox::new(Inbox::default())?,
             clients: AtomicUsize::new(0),
             handshakes: AtomicUsize::new(0),
         })))
@@ -245,8 +245,7 @@ impl Shared {
         instance: &InstanceId,
         inbox: migration::Inbox,
     ) -> io::Result<Thread<migration::Inbox>> {
-        let mailbox = Mailbox::new()?;
-        *mailbox.lock() = inbox;
+        let mailbox = Mailbox::new(inbox)?;
         let migrator = Migrator::new(Arc::clone(self), instance.clone(), Arc::clone(&mailbox));
         Ok((mailbox, thread::Builder::new().name(instance.to_string()).spawn(move || migrator.run())?))
     }
@@ -261,8 +260,7 @@ impl Shared {
     }
 
     fn start_worker(self: &Arc<Self>, instance: &InstanceId, boot: Hash, inbox: Inbox) -> io::Result<Thread> {
-        let mailbox = Mailbox::new()?;
-        *mailbox.lock() = inbox;
+        let mailbox = Mailbox::new(inbox)?;
         let worker = Worker::new(Arc::clone(self), instance.clone(), boot, Arc::clone(&mailbox));
         Ok((mailbox, thread::Builder::new().name(instance.to_string()).spawn(move || worker.run())?))
     }

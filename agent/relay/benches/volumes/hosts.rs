@@ -17,7 +17,7 @@ use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::relay::{OrdersFile, Request, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
-use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, attach, count_mirrors, detach};
+use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, attach};
 use blixard_relay::{Relay, STALL_TIMEOUT, Settings};
 use blixard_testkit::address::free_address;
 use tempfile::TempDir;
@@ -48,14 +48,6 @@ impl Hypervisors for Hypervisor {
 
     fn attach(&self, _: &InstanceId, _: i32, images: &[(String, u64)]) -> Result<Vec<String>, MirrorError> {
         attach(&mut Monitor::connect(&self.0, QMP_SOCKET)?, &self.0, images)
-    }
-
-    fn count_mirrors(&self, _: &InstanceId, _: i32) -> Result<usize, MirrorError> {
-        count_mirrors(&mut Monitor::connect(&self.0, QMP_SOCKET)?)
-    }
-
-    fn detach(&self, _: &InstanceId, _: i32) -> Result<(), MirrorError> {
-        detach(&mut Monitor::connect(&self.0, QMP_SOCKET)?)
     }
 }
 

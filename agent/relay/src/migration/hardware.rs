@@ -12,7 +12,7 @@ use blixard_host::volumes::VolumeDir;
 use serde::{Deserialize, Serialize};
 
 use super::wire::{CpuFeatures, Guest};
-use super::{Migrator, cpu_flags, digests, failed, qemu, sanitise};
+use super::{Migrator, cpu_flags, digests, failed, failed_with, qemu};
 
 /// Maximum number of CPU flags that a message names.
 const MAX_NAMED_FLAGS: usize = 4;
@@ -54,22 +54,18 @@ impl Migrator {
                 Ok(None) => return Ok(None),
                 // It is the address of a server, such as `nbd://HOST`.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && name.contains(':') => {}
-                Err(error) => return Err(refusal(&format!("cannot read the disk {}: {error}", word(&image)))),
+                Err(error) => return Err(failed_with(&format!("cannot read the disk {}: {error}", word(&image)))),
             }
         }
         Ok(Some(hardware))
     }
 }
 
-fn refusal(message: &str) -> Failure {
-    Failure::Error(sanitise(message))
-}
-
 impl Hardware {
     /// Checks that the `target` has the same disks and address width as this source.
     pub(super) fn check_target(&self, target: &Self) -> Result<(), Failure> {
         if let Some((own, other)) = self.address_bits.zip(target.address_bits).filter(|(own, other)| own != other) {
-            return Err(refusal(&format!(
+            return Err(failed_with(&format!(
                 "the guest's physical addresses have {own} bits, but would have {other} on the target\n\
                  hint: append \",host-phys-bits-limit={}\" to services.blixard.cpuModel (set it to \"host\" first if it is null)",
                 own.min(other)
@@ -77,7 +73,7 @@ impl Hardware {
         }
         match self.disks.iter().find(|(path, digest)| target.disks.get(*path) != Some(digest)) {
             None => Ok(()),
-            Some((path, _)) => Err(refusal(&format!(
+            Some((path, _)) => Err(failed_with(&format!(
                 "the read-only disk {} has other contents on the target\n\
                  hint: build the VM on one machine and copy it to all hosts",
                 word(path)
@@ -96,9 +92,9 @@ pub(super) fn check_cpu(source: &CpuFeatures, target: &CpuFeatures) -> Result<()
     let flags: Vec<_> = cpu_flags::missing(source, target).take(MAX_NAMED_FLAGS).collect();
     let hint = "set services.blixard.cpuModel to a model that all hosts support";
     if flags.is_empty() {
-        return Err(refusal(&format!("the target lacks a CPU feature that the guest has ({bits})\nhint: {hint}")));
+        return Err(failed_with(&format!("the target lacks a CPU feature that the guest has ({bits})\nhint: {hint}")));
     }
-    Err(refusal(&format!(
+    Err(failed_with(&format!(
         "the target lacks CPU features that the guest has: {} ({bits})\nhint: {hint}, or append \",-{}\" to it",
         flags.join(", "),
         flags.join(",-")

@@ -22,7 +22,7 @@ use super::hardware::Hardware;
 use super::qemu::{self, Info, run_state};
 use super::stream::{Sender, lost, next_response, unexpected};
 use super::wire::{Guest, Hello, Message, PROTOCOL};
-use super::{Migrator, RETRY_DELAY, failed, sanitise, socket_pair};
+use super::{Migrator, RETRY_DELAY, failed, failed_with, socket_pair};
 use crate::channel::Channel;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -104,10 +104,10 @@ impl Migrator {
     ) -> Result<Link, Failure> {
         let ordered_at = boot_time::now();
         let mut channel = Channel::connect(self.run_dir(), to, address, PROTOCOL).map_err(|error| {
-            Failure::Error(sanitise(&format!(
+            failed_with(&format!(
                 "cannot reach the target's relay at {address}: {}\nhint: check that its firewall admits this port",
                 error_chain(&error)
-            )))
+            ))
         })?;
         let hello = Hello { instance: self.instance.clone(), attempt: order.attempt, guest };
         channel.send(&hello, &serde_json::to_vec(hardware).map_err(failed)?);
@@ -179,7 +179,7 @@ impl Migrator {
         let info = Info::query(&mut monitor).map_err(failed)?;
         if !info.is_completed() || run_state(&mut monitor).map_err(failed)? != "postmigrate" {
             let why = info.error().unwrap_or("another client of its monitor has interfered");
-            return Err(Failure::Error(sanitise(&format!("QEMU has not completed the migration: {why}"))));
+            return Err(failed_with(&format!("QEMU has not completed the migration: {why}")));
         }
         let attachments = Attachments::read(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
         let (own, target) = link.clocks;

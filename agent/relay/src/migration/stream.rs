@@ -9,7 +9,7 @@ use blixard_core::types::BootTime;
 use rustix::event::{PollFd, PollFlags};
 
 use super::wire::{Message, Response};
-use super::{failed, sanitise};
+use super::{failed, failed_with, sanitise};
 use crate::channel::Channel;
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -63,7 +63,7 @@ pub fn next_response(channel: &mut Channel) -> Result<Option<BootTime>, Failure>
     match channel.next().map_err(|error| lost(&error))? {
         Some((Response::Welcome(now), _)) => Ok(Some(now)),
         Some((Response::Failed(Failure::Unsupported(why)), _)) => Err(Failure::Unsupported(sanitise(&why))),
-        Some((Response::Failed(failure), _)) => Err(Failure::Error(sanitise(&failure.to_string()))),
+        Some((Response::Failed(failure), _)) => Err(failed_with(&failure.to_string())),
         None => received.and(flushed).map(|()| None).map_err(|error| lost(&error)),
     }
 }
@@ -85,7 +85,7 @@ pub fn not_loaded() -> Failure {
 }
 
 pub fn lost(error: &io::Error) -> Failure {
-    Failure::Error(sanitise(&format!("the connection between the hosts has failed: {error}")))
+    failed_with(&format!("the connection between the hosts has failed: {error}"))
 }
 
 pub fn unexpected() -> Failure {

@@ -229,10 +229,6 @@ impl Copy {
         self.boot
     }
 
-    pub fn lineage(&self) -> Option<Lineage> {
-        self.stored.lineage
-    }
-
     /// Returns the images of the last complete copy, if there is one.
     pub fn complete_images(&self) -> &[ImageSpec] {
         if self.record().held_at().is_some() { &self.stored.images } else { &[] }
@@ -349,7 +345,7 @@ impl Copy {
     /// Returns what this host must remember of a replica that has just been sealed, in case it is promoted.
     pub fn handoff(&self) -> Option<Handoff> {
         let lineage =
-            self.lineage().filter(|_| self.record().content == Content::Sealed && !self.stored.is_temporary)?;
+            self.stored.lineage.filter(|_| self.record().content == Content::Sealed && !self.stored.is_temporary)?;
         let names: Vec<_> = self.stored.images.iter().map(|image| image.name.clone()).collect();
         Handoff::of_sealed(self.record().attempt, lineage, &self.images, &names)
     }

@@ -188,7 +188,7 @@ impl Target {
             copy.choose_base(worker, &note, mode)?;
             Self::prepare_resync(copy, hello)?;
         }
-        let is_known = copy.lineage() == Some(hello.lineages[0]) && copy.has_files(&hello.images);
+        let is_known = copy.stored().lineage == Some(hello.lineages[0]) && copy.has_files(&hello.images);
         // A copy that was rolled back also has unsynced writes of another boot, but lacks far more than those.
         let has_crashed = copy.stored().crashed_lineage == Some(hello.lineages[0])
             && note.checkpoint <= copy.stored().note.checkpoint.saturating_add(1)
