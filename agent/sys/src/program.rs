@@ -1,18 +1,22 @@
 //! Runs a program to its end, and collects its output.
 
-use std::io::{self, Write as _};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
+use std::{io, mem, thread};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
 const READ_BYTES: usize = 8192;
+const MAX_OUTPUT_BYTES: usize = 256 << 20;
+/// The timeout of a program that normally ends within seconds, which only a hung one reaches.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Which bytes of each output stream are kept. The others are read too, so that the program does not block.
 #[derive(Clone, Copy)]
 pub enum Keep {
     First(usize),
     Last(usize),
+    /// More than 256 MiB is an error, so that a part is never mistaken for the whole.
     All,
 }
 
@@ -21,7 +25,9 @@ pub enum Keep {
 /// # Errors
 /// Fails if the program cannot be started, or with [`io::ErrorKind::TimedOut`]. No error quotes the command or its input.
 pub async fn run(mut command: Command, input: &str, keep: Keep, timeout: Duration) -> io::Result<Output> {
-    configure(&mut command, input);
+    command.stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() });
+    // systemd's own programs report their exit status to this socket, where it would be mistaken for the unit's.
+    command.env_remove("NOTIFY_SOCKET").stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
     let stdin = child.stdin.take();
     let write = async move {
@@ -53,6 +59,7 @@ async fn read(mut stream: impl AsyncRead + Unpin, keep: Keep, kept: &mut Vec<u8>
         match keep {
             Keep::First(bytes) => kept.truncate(bytes),
             Keep::Last(bytes) => drop(kept.drain(..kept.len().saturating_sub(bytes))),
+            Keep::All if kept.len() > MAX_OUTPUT_BYTES => return Err(io::Error::other("its output is too large")),
             Keep::All => {}
         }
     }
@@ -60,29 +67,28 @@ async fn read(mut stream: impl AsyncRead + Unpin, keep: Keep, kept: &mut Vec<u8>
 
 /// Runs one of the host's standard tools, such as `ip`, and returns its standard output.
 ///
-/// This is for processes without an async runtime, and has no limits. The tool must read `input` before it prints much.
+/// This is a blocking [`run`] with [`HANG_TIMEOUT`]. It leaves `command` empty.
 ///
 /// # Errors
 /// Fails unless the tool succeeds. The error quotes the command and its error output, on one line.
 pub fn run_tool(command: &mut Command, input: &str) -> io::Result<String> {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
-    let cannot_run = |error: io::Error| io::Error::new(error.kind(), format!("cannot run `{line}`: {error}"));
-    let mut child = configure(command, input).spawn().map_err(cannot_run)?;
-    let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
-    let output = child.wait_with_output().map_err(cannot_run)?;
+    let command = mem::replace(command, Command::new(""));
+    // A runtime cannot block within another one, which the caller's thread may have.
+    let output = thread::scope(|scope| {
+        let worker = thread::Builder::new().spawn_scoped(scope, move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(run(command, input, Keep::All, HANG_TIMEOUT))
+        })?;
+        worker.join().expect("running a program does not panic")
+    });
+    let output = output.map_err(|error| io::Error::new(error.kind(), format!("cannot run `{line}`: {error}")))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
         return Err(io::Error::other(format!("`{line}` failed: {stderr}")));
     }
-    written.map_err(cannot_run)?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-fn configure<'a>(command: &'a mut Command, input: &str) -> &'a mut Command {
-    let stdin = if input.is_empty() { Stdio::null() } else { Stdio::piped() };
-    // systemd's own programs report their exit status to this socket, where it would be mistaken for the unit's.
-    command.env_remove("NOTIFY_SOCKET").stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped())
 }
 
 #[cfg(test)]
@@ -104,6 +110,12 @@ mod tests {
         }
         let endless = run(shell("exec cat /dev/zero"), "", Keep::Last(1), Duration::from_millis(50)).await;
         assert_eq!(endless.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn a_tool_with_endless_output_fails_even_within_a_runtime() {
+        let error = run_tool(Command::new("cat").arg("/dev/zero"), "").unwrap_err();
+        assert_eq!(error.to_string(), "cannot run `cat /dev/zero`: its output is too large");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use blixard_sys::program::{self, Keep};
+use blixard_sys::program::{self, HANG_TIMEOUT, Keep};
 
 use super::NixError;
 use super::contents::PathInfo;
@@ -38,22 +38,23 @@ impl Program {
     }
 
     /// Like [`Self::run`], but reports both kinds of failure as a message.
-    async fn output(&self, arguments: &[&str]) -> CommandResult {
-        self.run(arguments, Duration::MAX)
-            .await
-            .map_err(|source| blixard_sys::error_chain(&NixError::Start { source }))?
+    async fn output(&self, arguments: &[&str], timeout: Duration) -> CommandResult {
+        self.run(arguments, timeout).await.map_err(|source| match source.kind() {
+            io::ErrorKind::TimedOut => format!("nix-store timed out after {} s", timeout.as_secs()),
+            _ => blixard_sys::error_chain(&NixError::Start { source }),
+        })?
     }
 
     /// Returns the closure of a path, one path per line.
     pub async fn requisites(&self, path: &str) -> CommandResult {
-        self.output(&["--query", "--requisites", path]).await
+        self.output(&["--query", "--requisites", path], HANG_TIMEOUT).await
     }
 
     /// Returns the subset of `paths` that is not in the store.
     pub async fn missing<'a>(&self, paths: &[&'a PathInfo]) -> Result<Vec<&'a PathInfo>, String> {
         let mut arguments = vec!["--check-validity", "--print-invalid"];
         arguments.extend(paths.iter().map(|listed| listed.path.as_str()));
-        let printed = self.output(&arguments).await?;
+        let printed = self.output(&arguments, HANG_TIMEOUT).await?;
         let printed: BTreeSet<_> = printed.lines().collect();
         Ok(paths.iter().copied().filter(|listed| printed.contains(listed.path.as_str())).collect())
     }
@@ -65,7 +66,8 @@ impl Program {
         let mut arguments =
             vec!["--realise", "--quiet", "--option", "substitute", "true", "--option", "substituters", &cache];
         arguments.extend(paths.iter().map(String::as_str));
-        self.output(&arguments).await.map(drop)
+        // The caller limits the whole download.
+        self.output(&arguments, Duration::MAX).await.map(drop)
     }
 }
 
