@@ -160,7 +160,13 @@ const fn unit_template(failover: Failover) -> &'static str {
     }
 }
 
-fn unit_name(id: &InstanceId, failover: Failover) -> String {
+/// Returns the name of a task's unit.
+pub fn task_unit(id: TaskId) -> String {
+    format!("blixard-task@{id}.service")
+}
+
+/// Returns the name of an instance's unit.
+pub fn vm_unit(id: &InstanceId, failover: Failover) -> String {
     format!("{}@{id}.service", unit_template(failover))
 }
 
@@ -295,7 +301,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
     let has_run = last.is_some_and(|last| last.exit != Exit::NotStarted);
     let prepared = prepared
         .and_then(|()| run::begin(&run_dir.vm_run(id), unit.generation, runner, has_run).map_err(file_error(&id)))
-        .map(|()| Terminal::open(run_dir, &unit_name(id, failover), runner))
+        .map(|()| Terminal::open(run_dir, &vm_unit(id, failover), runner))
         .and_then(|terminal| Ok((terminal, prepare_vm(run_dir, &installed, incoming)?)));
     let (terminal, start) = prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
     Err(execute_vm(&installed, terminal, start))
@@ -379,7 +385,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     fs::metadata(&program).map_err(|source| LauncherError::NoRunner { program, source })?;
     if is_local {
         seed::create_missing(runner, &installed.work_dir, &ids)
-            .map_err(|source| LauncherError::Seed { name: name(), source })?;
+            .map_err(|source| LauncherError::Start { name: name(), source: source.into() })?;
     }
     let taps = Taps::from_runner(runner);
     taps.and_then(|taps| taps.create(ids.uid, installed.bridge.as_deref()))
@@ -400,9 +406,9 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     check_shares(installed, runner)?;
     let credentials =
         credentials::read(runner, &installed.unit).and_then(|disk| credentials::install(&installed.work_dir, disk));
-    credentials.map_err(|source| LauncherError::Credentials { name: name(), source })?;
+    credentials.map_err(|source| LauncherError::Start { name: name(), source: source.into() })?;
     cloud_init::install(runner, &installed.unit, &installed.work_dir)
-        .map_err(|source| LauncherError::CloudInit { name: name(), source })?;
+        .map_err(|source| LauncherError::Start { name: name(), source: source.into() })?;
     saved_files::install(runner, &installed.work_dir, installed.unit.generation, successor, saved_files)
         .map_err(file_error(&name()))?;
     // The guest can run without a login key.
@@ -411,7 +417,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     }
     if let Some(storage) = storage {
         let prepared = storage.prepare(&installed.unit.instance, &installed.work_dir);
-        prepared.map_err(|source| LauncherError::Storage { name: name(), source })?;
+        prepared.map_err(|source| LauncherError::Start { name: name(), source: source.into() })?;
     }
     let sizes = runner.declared_volumes().filter(|_| reception.is_none()).unwrap_or_default();
     // The guest can run with a smaller image, which the agent reports.
@@ -433,7 +439,7 @@ fn check_shares(installed: &InstalledVm, runner: &Runner) -> Result<(), Launcher
         );
     }
     shares::check_served(runner, &installed.work_dir)
-        .map_err(|source| LauncherError::Shares { name: installed.unit.instance.to_string(), source })
+        .map_err(|source| LauncherError::Start { name: installed.unit.instance.to_string(), source: source.into() })
 }
 
 /// Records what a migration needs to know about this start.
@@ -494,7 +500,7 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
     };
     let taps = remove_devices(run_dir, &installed);
     let unit = &installed.unit;
-    let exit = exit_cause::take(run_dir, &unit_name(id, unit.failover), &run_dir.vm_run(id));
+    let exit = exit_cause::take(run_dir, &vm_unit(id, unit.failover), &run_dir.vm_run(id));
     if unit.failover == Failover::Automatic && exit::is_external_kill(exit) {
         // The record names the cause of the restart. It must neither prevent nor delay that.
         if unit.restart.restarts_after(&exit) {
@@ -526,10 +532,6 @@ fn record_exit(path: &Path, generation: Generation, restart: RestartPolicy, exit
         Some(record) => run_dir::write(path, &record),
         None => Ok(()),
     }
-}
-
-fn make_work_dir(path: &Path, ids: &AccountIds) -> Result<(), LauncherError> {
-    ids.make_dir(path).map_err(|source| LauncherError::WorkDir { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

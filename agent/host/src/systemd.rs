@@ -52,6 +52,7 @@ use crate::files::space::Space;
 use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
 use crate::hypervisor::holds;
+pub use crate::launcher::{task_unit, vm_unit};
 use crate::nix::{Archives, NixError, NixStore, StorePeers};
 use crate::run_dir::{self, Account, FileError, InstalledTask, InstalledVm, RunDir, RunRecord};
 use crate::runner::Runner;
@@ -313,8 +314,7 @@ impl<N: NixStore> Systemd<N> {
         let (job, limited) = self.services.begin_start(&unit, task.cpus, task.memory_max_mib, installed).await?;
         let started = wait_for_start(unit.clone(), job).await;
         if limited.is_err() {
-            self.stop(&unit, &self.run_dir.task(task.task), &self.run_dir.task_exit(task.task), async { Ok(()) })
-                .await?;
+            self.stop_task(task.task).await?;
             return limited;
         }
         if matches!(started, Err(UnitsError::StartFailed { .. })) {
@@ -325,6 +325,10 @@ impl<N: NixStore> Systemd<N> {
             }
         }
         started
+    }
+
+    async fn stop_task(&self, task: TaskId) -> Result<Option<ExitRecord>, UnitsError> {
+        self.stop(&task_unit(task), &self.run_dir.task(task), &self.run_dir.task_exit(task), async { Ok(()) }).await
     }
 
     /// Stops a unit, awaits `release`, and removes the file that the unit needs to start. Returns the last exit record,
@@ -380,10 +384,7 @@ impl<N: NixStore> Units for Systemd<N> {
             UnitChange::DiscardVm(instance, attempt) => self.discard_vm(instance, *attempt).await,
             UnitChange::StartTask(task) => self.start_task(task).await,
             UnitChange::StopTask(task) => {
-                self.stop(&task_unit(*task), &self.run_dir.task(*task), &self.run_dir.task_exit(*task), async {
-                    Ok(())
-                })
-                .await?;
+                self.stop_task(*task).await?;
                 self.pruner.schedule(self.settings.data_dir.join("tasks"), self.run_dir.clone());
                 // Remove the GC root last, as for a VM.
                 self.runners.release_task(*task).await
@@ -545,20 +546,6 @@ pub async fn call_fence(run_dir: &Path, request: FenceRequest) -> Result<FenceRe
     let socket = fence::socket_path(run_dir);
     let result = tokio::task::spawn_blocking(move || fence::send_request(&socket, &request)).await;
     result.expect("the fence request does not panic")
-}
-
-/// Returns the name of an instance's unit.
-pub fn vm_unit(instance: &InstanceId, failover: Failover) -> String {
-    let prefix = match failover {
-        Failover::Manual => VM_PREFIX,
-        Failover::Automatic => AUTO_PREFIX,
-    };
-    format!("{prefix}{instance}.service")
-}
-
-/// Returns the name of a task's unit.
-pub fn task_unit(task: TaskId) -> String {
-    format!("{TASK_PREFIX}{task}.service")
 }
 
 pub(crate) fn file_error(unit: &str) -> impl Fn(FileError) -> UnitsError {

@@ -11,10 +11,6 @@ use super::devices::DeviceError;
 use super::unit_template;
 use crate::account::AccountError;
 use crate::fence::FenceClientError;
-use crate::guest::cloud_init::CloudInitError;
-use crate::guest::credentials::CredentialsError;
-use crate::guest::shares;
-use crate::import::seed::SeedError;
 use crate::net::bridge;
 use crate::net::tap::TapError;
 use crate::relay::RelayError;
@@ -67,15 +63,7 @@ pub enum LauncherError {
     #[error(transparent)]
     Volumes(VolumesError),
     #[error("cannot start {name}")]
-    Credentials { name: String, source: CredentialsError },
-    #[error("cannot start {name}")]
-    CloudInit { name: String, source: CloudInitError },
-    #[error("cannot start {name}")]
-    Seed { name: String, source: SeedError },
-    #[error("cannot start {name}")]
-    Shares { name: String, source: shares::UnservedShare },
-    #[error("cannot start {name}")]
-    Storage { name: String, source: crate::shared_storage::StorageError },
+    Start { name: String, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("cannot prepare for the arrival of {name}")]
     Reception { name: String, source: io::Error },
     #[error("cannot monitor the shared storage")]

@@ -14,7 +14,7 @@ use crate::shared_storage::{SharedStorage, StorageError, claims, identity};
 /// Returns what a VM uses of shared storage, if anything.
 pub fn declared(unit: &VmUnit) -> Result<Option<SharedStorage>, LauncherError> {
     SharedStorage::of_runner(&Runner::of(&unit.runner))
-        .map_err(|source| LauncherError::Storage { name: unit.instance.to_string(), source })
+        .map_err(|source| LauncherError::Start { name: unit.instance.to_string(), source: source.into() })
 }
 
 /// Checks the host and the mount, records the run as unsynced, and claims its images.
@@ -29,7 +29,7 @@ pub fn admit(
     is_incoming: bool,
 ) -> Result<(), LauncherError> {
     let name = || unit.instance.to_string();
-    let failed = |source| LauncherError::Storage { name: name(), source };
+    let failed = |source: StorageError| LauncherError::Start { name: name(), source: source.into() };
     let as_user = |action: &dyn Fn() -> Result<(), StorageError>| {
         ids.with_user(action).map_err(|source| LauncherError::Account { name: name(), source })?.map_err(failed)
     };

@@ -14,7 +14,7 @@ use rustix::fs::{OFlags, Uid};
 use super::error::{LauncherError, RefusedStart};
 use super::recorder::{self, Outputs};
 use super::run::{self, Terminal};
-use super::{exit, exit_cause, file_error, make_work_dir, record_exit, record_not_started};
+use super::{exit, exit_cause, file_error, record_exit, record_not_started, task_unit};
 use crate::account::{self, AccountIds};
 use crate::files::open_file;
 use crate::run_dir::{self, InstalledTask, RunDir};
@@ -39,10 +39,6 @@ pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
     Err(execute(&installed, terminal, outputs))
 }
 
-fn unit_name(id: TaskId) -> String {
-    format!("blixard-task@{id}.service")
-}
-
 /// Performs the privileged setup and drops root. Returns the console if the task is a microVM, and the outputs.
 fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Terminal>, Outputs), LauncherError> {
     let id = installed.unit.task;
@@ -50,11 +46,12 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
     let runner = runner.as_ref();
     let account_error = |source| LauncherError::Account { name: id.to_string(), source };
     let ids = AccountIds::lookup(&installed.account, runner.map(|_| account::KVM_GROUP)).map_err(account_error)?;
-    make_work_dir(&installed.work_dir, &ids)?;
+    ids.make_dir(&installed.work_dir)
+        .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
     if let Some(runner) = runner {
         run::begin(&run_dir.task_run(id), Generation(0), runner, false).map_err(file_error(&id))?;
     }
-    let terminal = runner.map(|runner| Terminal::open(run_dir, &unit_name(id), runner));
+    let terminal = runner.map(|runner| Terminal::open(run_dir, &task_unit(id), runner));
     let console = terminal.as_ref().and_then(Terminal::duplicate);
     let outputs = recorder::start(create_recording(run_dir, installed), console, Uid::from_raw(ids.uid))
         .map_err(|source| LauncherError::Recorder { task: id, source })?;
@@ -95,7 +92,7 @@ pub fn clean(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
     let Some(installed) = run_dir::read::<InstalledTask>(&run_dir.task(id)).map_err(file_error(&id))? else {
         return Ok(());
     };
-    let exit = exit_cause::take(run_dir, &unit_name(id), &run_dir.task_run(id));
+    let exit = exit_cause::take(run_dir, &task_unit(id), &run_dir.task_run(id));
     let job = runner_of(&installed).and_then(|_| job_exit(&installed.work_dir));
     record_exit(&run_dir.task_exit(id), Generation(0), RestartPolicy::Never, result(exit, job))
         .and(run_dir.task_run(id).remove())
