@@ -6,6 +6,8 @@ use std::{fmt, fs, io};
 
 use blixard_core::types::{Hypervisor, Resources};
 
+use crate::files::space::Space;
+
 mod cpu;
 pub mod devices;
 pub mod persistence;
@@ -129,7 +131,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
             cpus: u32::try_from(cpus.get()).unwrap_or(u32::MAX),
             memory_mib: memory_mib(&read_text("/proc/meminfo")?, &fs::read_to_string(ZFS_CACHE).unwrap_or_default())
                 .ok_or(InventoryError::Memory)?,
-            disk_mib: disk_mib(data_dir)?,
+            disk_mib: stat_disk(data_dir)?.bytes >> 20,
         },
         system: system(),
         kvm: devices::has_kvm(),
@@ -147,8 +149,7 @@ pub fn huge_page_pool_mib() -> u64 {
 /// # Errors
 /// [`InventoryError::Disk`].
 pub fn free_bytes(dir: &Path) -> Result<u64, InventoryError> {
-    let stat = stat_disk(dir)?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    Ok(stat_disk(dir)?.free_bytes)
 }
 
 /// Returns the Nix system name of this build.
@@ -172,13 +173,8 @@ fn kib(meminfo: &str, name: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
-fn disk_mib(dir: &Path) -> Result<u64, InventoryError> {
-    let stat = stat_disk(dir)?;
-    Ok(u64::try_from((u128::from(stat.f_blocks) * u128::from(stat.f_frsize)) >> 20).unwrap_or(u64::MAX))
-}
-
-fn stat_disk(dir: &Path) -> Result<rustix::fs::StatVfs, InventoryError> {
-    rustix::fs::statvfs(dir).map_err(|error| InventoryError::Disk { path: dir.to_owned(), source: error.into() })
+fn stat_disk(dir: &Path) -> Result<Space, InventoryError> {
+    Space::of(dir).map_err(|source| InventoryError::Disk { path: dir.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -236,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_missing_data_directory_is_named_in_the_error() {
-        let error = disk_mib(Path::new("/nowhere")).unwrap_err();
+        let error = stat_disk(Path::new("/nowhere")).unwrap_err();
         assert!(error.to_string().contains("/nowhere"), "{error}");
     }
 }

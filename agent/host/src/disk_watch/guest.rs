@@ -19,7 +19,7 @@ use super::{DiskError, DiskFull, GuestFaults, notify_agent};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::processes_of;
 use crate::files::probe::{Condition, probe};
-use crate::files::space::HOST_RESERVE_BYTES;
+use crate::files::space::{HOST_RESERVE_BYTES, Space};
 use crate::hypervisor::ControlSocket;
 use crate::hypervisor::holds::{Hold, Holds};
 use crate::hypervisor::qmp::{Monitor, MonitorError};
@@ -278,9 +278,8 @@ fn printable(path: &Path) -> String {
 /// Returns whether the file system of an image has enough space for a resume. If that is unknown, a resume finds out.
 fn space_for(image: &Path) -> (bool, DiskFull) {
     let real = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
-    let (free_bytes, required_bytes) = rustix::fs::statvfs(&real).map_or((u64::MAX, HOST_RESERVE_BYTES), |stat| {
-        (stat.f_bavail.saturating_mul(stat.f_frsize), required_bytes(stat.f_blocks.saturating_mul(stat.f_frsize)))
-    });
+    let (free_bytes, required_bytes) = Space::of(&real)
+        .map_or((u64::MAX, HOST_RESERVE_BYTES), |space| (space.free_bytes, required_bytes(space.bytes)));
     (free_bytes >= required_bytes, DiskFull { image: printable(&real), required_bytes })
 }
 

@@ -11,16 +11,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::error::SourceError;
-use super::fields::index;
 use super::program::{Finished, Running};
 use crate::files::anonymous_file;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
 use crate::volumes::BLOCK;
 use crate::volumes::checksum::{CHUNK_BYTES, is_zero};
-use crate::volumes::copy::{Disk, FileDisk, checksum, copy, copy_stream, disable_copy_on_write, reflink, verify_copy};
+use crate::volumes::copy::{
+    Disk, FileDisk, checksum, copy, copy_stream, count_data, disable_copy_on_write, reflink, verify_copy,
+};
 use crate::volumes::progress::{Progress, Step};
 
-const PAGE_BYTES: usize = 4096;
 /// How long a read from an idle pipe delays a cancellation.
 const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
@@ -50,29 +50,12 @@ impl Workspace<'_> {
         // A block device or a preallocated image may consist mostly of zeros, and a clone needs no space.
         self.progress.begin(Step::Preparing, disks.iter().map(|disk| disk.bytes).sum());
         let mut needed = other_bytes;
-        for disk in disks {
-            if !clone(disk, &self.create_file()?) {
-                needed += self.count_data(*disk)?;
+        for mut disk in disks.iter().copied() {
+            if !clone(&disk, &self.create_file()?) {
+                needed += count_data(&mut disk, self.progress)?;
             }
         }
         self.ensure_room(needed)
-    }
-
-    /// Returns the size of the pages that are not all zeros.
-    fn count_data(&self, mut disk: FileDisk<'_>) -> Result<u64, SourceError> {
-        let mut buffer = vec![0; CHUNK_BYTES];
-        let mut at = 0;
-        let mut pages = 0;
-        while at < disk.bytes {
-            let start = disk.next_data(at).clamp(at, disk.bytes);
-            let chunk = &mut buffer[..index(disk.bytes - start).min(CHUNK_BYTES)];
-            disk.read(start, chunk).map_err(SourceError::Read)?;
-            pages += chunk.chunks(PAGE_BYTES).filter(|page| !is_zero(page)).count();
-            let end = start + chunk.len() as u64;
-            self.progress.advance(end - at)?;
-            at = end;
-        }
-        Ok((pages * PAGE_BYTES) as u64)
     }
 
     /// Copies a disk into the empty file `target`, and checks that the copy equals the disk afterwards.

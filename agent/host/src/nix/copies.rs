@@ -22,6 +22,7 @@ use super::cache::{Cache, FetchError};
 use super::contents::{Contents, PathInfo};
 use super::program::Program;
 use super::roots::TempRoots;
+use crate::files::space::Space;
 
 /// Maximum size of a batch. A batch is on disk twice until the store has imported it.
 const MAX_BATCH_BYTES: u64 = 256 << 20;
@@ -199,9 +200,8 @@ fn first_batch(missing: &[&PathInfo]) -> usize {
 /// Checks that `paths` fit on the disk before any is downloaded.
 fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), FetchError> {
     // If the free space is unknown, a full disk shows up as a write error.
-    let Ok(disk) = rustix::fs::statvfs(at) else { return Ok(()) };
+    let Ok(Space { free_bytes: free, .. }) = Space::of(at) else { return Ok(()) };
     let needed = paths.iter().map(|listed| listed.size).sum::<u64>();
-    let free = disk.f_bavail * disk.f_frsize;
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     if needed <= free {
         return Ok(());

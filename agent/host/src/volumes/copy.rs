@@ -186,6 +186,16 @@ pub fn disable_copy_on_write(file: &File) {
     _ = ioctl_getflags(file).and_then(|flags| ioctl_setflags(file, flags | IFlags::NOCOW));
 }
 
+/// Returns the size of the pages that a copy would write, which are those that are not all zeros.
+pub(crate) fn count_data(disk: &mut dyn Disk, progress: &Progress) -> Result<u64, CopyError> {
+    let mut pages = 0;
+    for_each_chunk(disk, progress, |_, chunk| {
+        pages += chunk.chunks(PAGE_BYTES).filter(|page| !is_zero(page)).count();
+        Ok(())
+    })?;
+    Ok((pages * PAGE_BYTES) as u64)
+}
+
 /// Calls `each` with every chunk that may hold data.
 fn for_each_chunk(
     disk: &mut dyn Disk,
