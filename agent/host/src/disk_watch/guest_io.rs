@@ -6,8 +6,7 @@ use blixard_core::unit::DiskIo;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::qemu::all;
-use crate::hypervisor::qmp::{Monitor, MonitorError};
+use crate::hypervisor::qmp::{Monitor, MonitorError, all};
 use crate::run_dir::{self, RunDir};
 
 /// The throttle group of all writable disks, which makes them share the limits.

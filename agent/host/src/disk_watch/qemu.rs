@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use crate::hypervisor::drives::image_path;
-use crate::hypervisor::qmp::{Monitor, MonitorError};
+use crate::hypervisor::qmp::{Monitor, MonitorError, all};
 
 /// Why a write has failed, as far as QEMU can tell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,10 +47,6 @@ pub fn failed_requests(monitor: &mut Monitor, statistics: &Value) -> Result<Opti
     let images: Vec<_> = all(statistics).filter_map(of_writable).filter(|(_, count)| *count > 0).collect();
     let total = images.iter().map(|(_, count)| *count).fold(0, u64::saturating_add);
     Ok(images.into_iter().max_by_key(|(_, count)| *count).map(|(image, _)| (image, total)))
-}
-
-pub(super) fn all(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 fn image_of(disk: &Value) -> PathBuf {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::qmp::{Monitor, MonitorError};
+use super::qmp::{Monitor, MonitorError, all};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Drive {
@@ -43,7 +43,7 @@ pub fn list(monitor: &mut Monitor, directory: &Path) -> Result<Vec<Drive>, Monit
             is_read_only: inserted["ro"] == true,
         })
     };
-    Ok(disks.as_array().into_iter().flatten().filter_map(drive).collect())
+    Ok(all(&disks).filter_map(drive).collect())
 }
 
 /// Returns the images of all disks that the guest can write, wherever they are.
@@ -64,7 +64,7 @@ pub fn read_only_images(monitor: &mut Monitor) -> Result<Vec<PathBuf>, MonitorEr
 
 fn images(monitor: &mut Monitor, is_wanted: fn(&&Value) -> bool) -> Result<Vec<PathBuf>, MonitorError> {
     let disks = monitor.execute("query-block", &json!({}))?;
-    let inserted = disks.as_array().into_iter().flatten().map(|disk| &disk["inserted"]);
+    let inserted = all(&disks).map(|disk| &disk["inserted"]);
     Ok(inserted.filter(is_wanted).filter_map(|disk| disk["file"].as_str()).map(image_path).collect())
 }
 

@@ -4,17 +4,16 @@
 //! reconnect for each poll, so that the VM can be stopped meanwhile.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, IoSlice, Read as _};
-use std::mem::MaybeUninit;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
+use crate::files::fd_passing;
 use crate::files::pinned::Pinned;
 
 /// Timeout for a response. Another client may be served first.
@@ -70,7 +69,7 @@ impl Monitor {
     /// # Errors
     /// `Unreachable`, `Refused`.
     pub fn execute(&mut self, command: &str, arguments: &Value) -> Result<Value, MonitorError> {
-        self.send(command, arguments, &[])
+        self.send(command, arguments, None)
     }
 
     /// Passes a file descriptor to QEMU, which can then open it as `/dev/fdset/NUMBER`.
@@ -78,7 +77,7 @@ impl Monitor {
     /// # Errors
     /// `Unreachable`, `Refused`.
     pub fn add_fd(&mut self, number: usize, file: &File) -> Result<(), MonitorError> {
-        self.send("add-fd", &json!({ "fdset-id": number }), &[file.as_fd()]).map(drop)
+        self.send("add-fd", &json!({ "fdset-id": number }), Some(file.as_fd())).map(drop)
     }
 
     /// Passes a file descriptor to QEMU, which then knows it as `name`.
@@ -86,19 +85,17 @@ impl Monitor {
     /// # Errors
     /// `Unreachable`, `Refused`.
     pub fn pass_fd(&mut self, name: &str, fd: BorrowedFd<'_>) -> Result<(), MonitorError> {
-        self.send("getfd", &json!({ "fdname": name }), &[fd]).map(drop)
+        self.send("getfd", &json!({ "fdname": name }), Some(fd)).map(drop)
     }
 
-    fn send(&mut self, command: &str, arguments: &Value, files: &[BorrowedFd<'_>]) -> Result<Value, MonitorError> {
+    fn send(&mut self, command: &str, arguments: &Value, file: Option<BorrowedFd<'_>>) -> Result<Value, MonitorError> {
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        if !files.is_empty() {
-            ancillary.push(SendAncillaryMessage::ScmRights(files));
-        }
-        // A Unix stream socket accepts a short message in a single write.
-        let sent = sendmsg(self.lines.get_ref(), &[IoSlice::new(line.as_bytes())], &mut ancillary, SendFlags::NOSIGNAL);
-        sent.map_err(|error| self.unreachable(error.into()))?;
+        let sent = match file {
+            // A Unix stream socket accepts a short message in a single write.
+            Some(file) => fd_passing::send(self.lines.get_ref(), line.as_bytes(), file),
+            None => self.lines.get_mut().write_all(line.as_bytes()),
+        };
+        sent.map_err(|source| self.unreachable(source))?;
         loop {
             let response = self.read()?;
             if let Some(error) = response.get("error") {
@@ -127,6 +124,11 @@ impl Monitor {
     }
 }
 
+/// Returns the elements of a response, or none if it is not a list.
+pub(crate) fn all(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
 /// Connects to a socket in `directory`, whose path may exceed the length limit of a socket address.
 ///
 /// # Errors
@@ -140,8 +142,6 @@ pub fn connect(directory: &Path, socket: &str) -> io::Result<UnixStream> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
-
     use super::*;
 
     /// Executes a command against a fake monitor that sends `lines`.

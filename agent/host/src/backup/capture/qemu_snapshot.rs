@@ -17,7 +17,7 @@ use crate::files::anonymous_file;
 use crate::hypervisor::drives::{self, Drive};
 use crate::hypervisor::holds::{Hold, Holds};
 use crate::hypervisor::nbd::{Allocation, Export};
-use crate::hypervisor::qmp::{Monitor, MonitorError, connect};
+use crate::hypervisor::qmp::{Monitor, MonitorError, all, connect};
 use crate::run_dir::{RUN_DIR, RunDir};
 
 /// Prefix of the QEMU jobs and block nodes that a backup creates.
@@ -200,7 +200,7 @@ impl Snapshot {
             wait_for_job(began)?;
         }
         let nodes = monitor.execute("query-named-block-nodes", &json!({ "flat": true }))?;
-        let names = all(&nodes).iter().filter_map(|node| node["node-name"].as_str());
+        let names = all(&nodes).filter_map(|node| node["node-name"].as_str());
         let mut names: Vec<_> = names.filter(|name| name.starts_with(NAME_PREFIX)).collect();
         // Delete each overlay node before its file node.
         names.sort_by_key(|name| name.len());
@@ -241,8 +241,4 @@ fn wait_for_job(began: Instant) -> Result<(), SnapshotError> {
 fn jobs(monitor: &mut Monitor) -> Result<Vec<Job>, SnapshotError> {
     let jobs: Vec<Job> = serde_json::from_value(monitor.execute("query-jobs", &json!({}))?)?;
     Ok(jobs.into_iter().filter(|job| job.id.starts_with(NAME_PREFIX)).collect())
-}
-
-fn all(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
 }
