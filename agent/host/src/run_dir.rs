@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId, TaskId};
 use blixard_core::unit::{TaskUnit, VmUnit};
-use blixard_sys::ignore_missing;
+use blixard_sys::{if_exists, ignore_missing};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -284,11 +284,8 @@ pub fn owner<T: std::str::FromStr>(file_name: &str) -> Option<T> {
 /// # Errors
 /// [`FileError::Read`], [`FileError::Decode`].
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(FileError::Read { path: path.to_owned(), source }),
-    };
+    let bytes = if_exists(fs::read(path)).map_err(|source| FileError::Read { path: path.to_owned(), source })?;
+    let Some(bytes) = bytes else { return Ok(None) };
     serde_json::from_slice(&bytes).map(Some).map_err(|source| FileError::Decode { path: path.to_owned(), source })
 }
 

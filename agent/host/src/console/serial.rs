@@ -62,14 +62,11 @@ struct Viewer {
 impl Console {
     pub fn new(terminal: OwnedFd) -> io::Result<Self> {
         ioctl_fionbio(&terminal, true)?;
-        let viewers = Vec::new();
-        let recent = VecDeque::new();
-        let input = VecDeque::new();
         Ok(Self {
             terminal,
-            viewers,
-            scrollback: recent,
-            input,
+            viewers: Vec::new(),
+            scrollback: VecDeque::new(),
+            input: VecDeque::new(),
             line: Vec::new(),
             rate_limiter: JournalRateLimiter::new(Instant::now()),
         })

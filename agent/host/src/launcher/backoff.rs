@@ -3,7 +3,7 @@
 //! systemd restarts a VM two seconds after it exits, indefinitely. Its restart counter never resets, even if the VM ran
 //! for months in between, so the launcher keeps its own count.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +58,7 @@ impl RestartBackoff {
 
 /// Returns the current Unix time in seconds.
 pub fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    blixard_sys::wall_clock::now() / 1000
 }
 
 #[cfg(test)]
