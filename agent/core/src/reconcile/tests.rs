@@ -163,7 +163,7 @@ fn a_guest_on_a_full_disk_is_paused_and_neither_checked_nor_updated_until_it_res
     let (vms, tasks) = report(HERE, &fixture.state, &full, &KnownAttempts::default());
     fixture.propose(Command::Report { node: HERE, vms, tasks });
     assert_eq!(fixture.placement("web-0").unwrap().message, DISK_FULL);
-    assert_eq!(readiness_checks(HERE, &fixture.state, &running)[&id("web-0")].1, crate::state::Health::Paused);
+    assert_eq!(readiness_checks(HERE, &fixture.state, &running)[&id("web-0")].1, crate::state::Health::WaitingForDisk);
     fixture.declare(&[("web", VmSpec { runners: vm("new", 1).runners, ..spec })]);
     fixture.settle();
     assert_eq!(changes(&fixture, &full), []);
@@ -432,6 +432,6 @@ fn a_pause_during_the_boot_is_reported_without_a_message() {
     let paused = Observed { paused: [id("web-0")].into(), ..booting.clone() };
     let (vms, tasks) = report(HERE, &fixture.state, &paused, &KnownAttempts::default());
     fixture.propose(Command::Report { node: HERE, vms, tasks });
-    assert_eq!(fixture.state.health(&id("web-0")), Some(crate::state::Health::Paused));
+    assert_eq!(fixture.state.health(&id("web-0")), Some(crate::state::Health::WaitingForDisk));
     assert_eq!(phases(&fixture, &booting), [InstancePhase::Starting]);
 }
