@@ -17,6 +17,7 @@
     ./cluster/networks.nix
     ./host/package.nix
     ./host/pinned.nix
+    ./cluster/private-networks.nix
     ./host/relay.nix
     ./cluster/migration.nix
     ./cluster/replication.nix
@@ -28,6 +29,7 @@
     ./host/shared-storage.nix
     ./host/store-share.nix
     ./cluster/tasks.nix
+    ./host/tunnel.nix
     ./host/units.nix
     ./host/vm-files.nix
     ./cluster/vms.nix

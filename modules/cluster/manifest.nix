@@ -304,8 +304,8 @@ in
             cluster = filterAttrs (_: value: value != null) (cfg.cluster // { inherit scheduling; });
             vms = mapAttrs (_: vm: entry vm // optional vm // settings vm) cfg.vms;
           }
-          // lib.optionalAttrs (cfg.networks != { }) {
-            inherit (cfg.rendered) networks;
+          // filterAttrs (_: value: value != { }) {
+            inherit (cfg.rendered) antiSpoofing networks privateNetworks;
           };
     };
   };

@@ -1,4 +1,4 @@
-# Networks in which the cluster assigns addresses to VMs.
+# The options of networks, and the address ranges of LANs.
 { config, lib, ... }:
 let
   inherit (lib) literalMD mkOption types;
@@ -11,8 +11,34 @@ let
       description = "${what} for the VMs that get an address in this network.";
     };
 
+  private.options = {
+    subnet = mkOption {
+      type = types.strMatching "([0-9]{1,3}\\.){3}0/(1[6-9]|2[0-4])" // {
+        description = "IPv4 subnet from /16 to /24";
+      };
+      example = "10.80.0.0/24";
+      description = ''
+        Subnet within 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16 that no host uses or routes to otherwise. A /24 has
+        room for 189 instances. After a change, its VMs are disconnected until they restart.
+      '';
+    };
+    nat = mkOption {
+      type = types.bool;
+      default = true;
+      description = "Whether guests can connect to the outside, from the address of their host.";
+    };
+    mtu = mkOption {
+      type = types.ints.between 576 8870;
+      default = 1370;
+      description = ''
+        MTU of the guests: at most that of the paths between the hosts, less 110 over IPv4 or 130 over IPv6.
+        {command}`blixard status` names the right value if this one is too large. A change restarts NixOS and cloud-init guests.
+      '';
+    };
+  };
+
   cfg = config.services.blixard;
-  inherit (import ../lib/ranges.nix { inherit lib; }) split;
+  inherit (import ../lib/ranges.nix { inherit lib; }) plainAddresses split;
 
   # The manifest has one range for each IP version and knows no gateways, so a range is narrowed to leave them out. The lowest part
   # is kept, because the cluster assigns the lowest addresses first.
@@ -66,8 +92,8 @@ in
 {
   options.services.blixard.names = mkOption {
     type = types.bool;
-    default = config.services.blixard.networks != { };
-    defaultText = literalMD "whether {option}`services.blixard.networks` is non-empty";
+    default = cfg.rendered.networks != { };
+    defaultText = literalMD "whether any of {option}`services.blixard.networks` has `addresses`";
     description = ''
       Whether this host publishes the names of its VMs, such as `web-0.local`, by multicast DNS on its bridges. A name
       is published in networks where the cluster assigns the VM an address and this host also has an address.
@@ -78,7 +104,11 @@ in
       types.submodule {
         options = {
           addresses = mkOption {
-            type = types.nonEmptyListOf (types.strMatching "[0-9a-fA-F.:]+-[0-9a-fA-F.:]+/[0-9]{1,3}");
+            type = types.nullOr (
+              types.nonEmptyListOf (types.strMatching "[0-9a-fA-F.:]+-[0-9a-fA-F.:]+/[0-9]{1,3}")
+            );
+            apply = lib.defaultTo [ ];
+            default = null;
             example = [
               "10.0.0.100-10.0.0.199/24"
               "fd00::100-fd00::1ff/64"
@@ -91,6 +121,25 @@ in
           };
           gateway = servers "Gateways" [ "10.0.0.254" ];
           dns = servers "DNS servers" [ "10.0.0.254" ];
+          private = mkOption {
+            type = types.nullOr (types.submodule private);
+            default = null;
+            example.subnet = "10.80.0.0/24";
+            description = ''
+              Makes this a private network, which needs no bridge and no addresses from the LAN or the provider. It spans all
+              hosts through an encrypted tunnel, and has only IPv4. VMs join it with
+              {option}`services.blixard.vms.<name>.network`.
+            '';
+          };
+          antiSpoofing = mkOption {
+            type = types.bool;
+            default = false;
+            description = ''
+              Whether hosts drop what a guest on this LAN sends from the address of another VM, a host or a gateway, as well as
+              its DHCP replies and router advertisements. Otherwise {command}`blixard status` only reports them.
+              {option}`services.blixard.vms.<name>.router` exempts a VM. A change restarts no VM.
+            '';
+          };
         };
       }
     );
@@ -103,9 +152,9 @@ in
       };
     };
     description = ''
-      Networks in which the cluster assigns addresses to VMs, by bridge name. `default` refers to
+      Networks of VMs. Unless it is `private`, a network is a LAN and has the name of its bridge. `default` refers to
       {option}`services.blixard.settings.vms.bridge`. A VM with {option}`services.blixard.vms.<name>.clusterAddresses`
-      gets an address for each of its interfaces in these networks, and keeps it on any host until the VM is removed.
+      gets an address for each of its interfaces in a LAN with `addresses`, and keeps it on any host until the VM is removed.
       Like {option}`services.blixard.vms`, this option is part of the manifest.
     '';
   };
@@ -113,24 +162,43 @@ in
     type = types.attrsOf (types.listOf types.str);
     internal = true;
     readOnly = true;
-    default = lib.mapAttrs (_: network: map assignable network.addresses) cfg.networks;
+    default = lib.mapAttrs (_: network: map assignable network.addresses) (
+      lib.filterAttrs (_: network: network.addresses != [ ]) cfg.networks
+    );
     description = "The ranges of each network as written to the manifest, without gateways.";
   };
+  options.services.blixard.rendered.antiSpoofing = mkOption {
+    type = types.attrsOf (types.listOf types.str);
+    internal = true;
+    readOnly = true;
+    default = lib.mapAttrs (_: network: plainAddresses network.gateway) (
+      lib.filterAttrs (_: network: network.antiSpoofing) cfg.networks
+    );
+    description = "The gateways of each LAN with anti-spoofing.";
+  };
 
-  config.assertions = map (
-    {
-      name,
-      parts,
-      problem,
-    }:
-    {
-      assertion = parts != [ ] && (lib.length parts == 1 || demand name <= (lib.head parts).size);
+  config.assertions =
+    lib.mapAttrsToList (name: network: {
+      assertion = network.addresses != [ ] || network.private != null || network.antiSpoofing;
       message = ''
-        ${problem}, and has too few addresses below it for the declared VMs.
-        Declare a range without it${lib.optionalString (parts != [ ]) ", such as ${(lib.last parts).text}"}.
+        services.blixard.networks.${name} has no effect.
+        Set its addresses, private.subnet or antiSpoofing.
       '';
-    }
-  ) narrowed;
+    }) cfg.networks
+    ++ map (
+      {
+        name,
+        parts,
+        problem,
+      }:
+      {
+        assertion = parts != [ ] && (lib.length parts == 1 || demand name <= (lib.head parts).size);
+        message = ''
+          ${problem}, and has too few addresses below it for the declared VMs.
+          Declare a range without it${lib.optionalString (parts != [ ]) ", such as ${(lib.last parts).text}"}.
+        '';
+      }
+    ) narrowed;
   config.warnings =
     dnsWarnings
     ++ map (

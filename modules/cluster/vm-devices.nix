@@ -78,6 +78,18 @@ in
         itself. Requires {option}`host`. These taps get no cluster address and no anti-spoofing rules.
       '';
     };
+    network = mkOption {
+      type = types.either types.str (types.listOf types.str);
+      apply = names: lib.unique (lib.toList names);
+      default = [ ];
+      example = "backend";
+      description = ''
+        Private network of {option}`services.blixard.networks` that the VM is on, or a list of them. Each adds an interface after
+        the guest's own, with an address, a route to the outside and a DNS server. Replica 1 of the VM `web` has the name
+        `web-1.backend.internal`.
+      '';
+    };
+
     clusterAddresses = mkOption {
       type = types.bool;
       default =
@@ -87,7 +99,7 @@ in
           fromGuest && (import ../guest/guest-networks.nix { inherit lib; }).takesClusterAddresses guest;
       defaultText = literalMD "true, unless a network in the guest's `systemd.network.networks` can match an Ethernet interface; with {option}`image`, whether cloud-init is configured";
       description = ''
-        Whether the guest's interfaces get addresses from {option}`services.blixard.networks`. Such an address takes precedence
+        Whether the guest's interfaces on LANs get addresses from {option}`services.blixard.networks`. Such an address takes precedence
         over the guest's own configuration of that interface.
       '';
     };

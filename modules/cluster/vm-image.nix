@@ -1,5 +1,5 @@
 # Per-VM options for a guest that boots from a disk image. modules/image builds its runners.
-{ lib, ... }:
+{ config, lib, ... }:
 let
   inherit (lib)
     literalExpression
@@ -7,6 +7,7 @@ let
     mkOption
     types
     ;
+  inherit (import ../lib/private-networks.nix { inherit lib; }) bridgeOf;
 
   nullable =
     type: example: description:
@@ -113,8 +114,16 @@ let
         '';
     interfaces = mkOption {
       type = types.listOf (types.submodule interface);
-      default = [ { } ];
-      defaultText = literalMD "one interface on the host's default bridge";
+      apply =
+        own:
+        own
+        ++ map (name: {
+          bridge = bridgeOf name;
+          mac = null;
+          model = "virtio";
+        }) config.network;
+      default = lib.optional (config.network == [ ]) { };
+      defaultText = literalMD "one interface on the host's default bridge, unless the VM has a {option}`network`";
       example = [
         { }
         { bridge = "br-wan"; }

@@ -43,6 +43,16 @@ in
       the VM.
     '';
   };
+  router = mkOption {
+    type = types.nullOr types.bool;
+    default = null;
+    example = true;
+    description = ''
+      Whether the guest may forward packets from other addresses, answer DHCP and send router advertisements on a LAN.
+      {option}`services.blixard.networks.<name>.antiSpoofing` then does not apply to it, and these packets are not reported.
+      It has no effect on a private network. Changing it does not restart the VM.
+    '';
+  };
   updatePolicy = mkOption {
     type = types.nullOr (types.enum (import ../lib/update-policies.nix));
     default = null;

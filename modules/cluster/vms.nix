@@ -24,6 +24,7 @@ let
   isStated = import ../lib/is-stated.nix { inherit lib; };
   inherit (import ../guest/guests.nix { inherit cfg lib pkgs; }) buildRunners evaluate networksOf;
   imageRunners = import ../image/runner.nix { inherit cfg lib pkgs; };
+  privateNetworks = import ../lib/private-networks.nix { inherit lib; };
   imageDevices = import ../image/devices.nix { inherit lib; };
 
   vmModule =
@@ -410,8 +411,11 @@ let
           internal = true;
           default = lib.unique (
             map (interface: "bridge:${interface.bridge}") (
-              lib.filter (interface: interface.bridge or null != null) interfaces
+              lib.filter (
+                interface: interface.bridge or null != null && privateNetworks.networkOf config interface == null
+              ) interfaces
             )
+            ++ map (network: "network:${network}") config.network
             ++ lib.optionals (fromGuest && config.host == null) (
               map (interface: "link:${interface.macvtap.link}") macvtaps
             )
@@ -421,7 +425,7 @@ let
             ++ map directoryNeed config.directoryShares
             ++ config.storageNeeds
           );
-          description = "The bridges, links, files, directories and mounts that a host must have to run the VM.";
+          description = "The bridges, networks, links, files, directories and mounts that a host must have to run the VM.";
         };
         guestSystem = mkOption {
           type = types.str;

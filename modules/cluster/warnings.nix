@@ -62,20 +62,25 @@ let
       own = networks.own guest;
       first = ''systemd.network.networks."${lib.head (lib.attrNames own)}"'';
       isInferred = !vm.stated.clusterAddresses && own != { };
+      hasLanAddress = lib.subtractLists vm.network vm.addresses != [ ];
       hasRange = any (
         interface:
         elem interface.type [
           "bridge"
           "tap"
         ]
-        && cfg.networks ? ${if interface.bridge == null then "default" else interface.bridge}
+        && cfg.rendered.networks ? ${if interface.bridge == null then "default" else interface.bridge}
       ) guest.microvm.interfaces;
     in
-    optional (vm.addresses != [ ] && !guest.systemd.network.enable) ''
+    optional (hasLanAddress && !guest.systemd.network.enable) ''
       the VM gets an address from the cluster, but its guest does not run systemd-networkd, so nothing configures that address.
       Set networking.useNetworkd = true in its config, or the VM's option clusterAddresses = false.
     ''
-    ++ optional (isInferred && vm.addresses != [ ]) ''
+    ++ optional (vm.network != [ ] && !guest.systemd.network.enable && !guest.networking.useDHCP) ''
+      its guest runs neither systemd-networkd nor a DHCP client, so nothing configures its private network.
+      Set networking.useNetworkd = true in its config.
+    ''
+    ++ optional (isInferred && hasLanAddress) ''
       the address from the cluster takes precedence over ${first} in the guest.
       Set the VM's option clusterAddresses to false to use that network, or to true to confirm the cluster's address.
     ''

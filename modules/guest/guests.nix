@@ -7,6 +7,8 @@
 let
   inherit (lib) genList mkOption;
   replica = import ./replica.nix { inherit lib; };
+  names = import ../lib/replica-names.nix { inherit lib; };
+  private = import ../lib/private-networks.nix { inherit lib; };
 
   buildRunners =
     name: vm:
@@ -15,7 +17,7 @@ let
       let
         guest = vm.evaluated;
         own = replica name vm k;
-        addressed = lib.filter (interface: networkOf interface != null) own.interfaces;
+        addressed = lib.filter (interface: networkOf vm interface != null) own.interfaces;
       in
       (import (cfg.microvm + "/lib") { inherit lib; }).buildRunner {
         inherit (guest) pkgs;
@@ -34,16 +36,20 @@ let
 
   # The network in which the cluster assigns an address to an interface, or null.
   networkOf =
-    interface:
+    vm: interface:
     let
       name = if interface.bridge or null == null then "default" else interface.bridge;
+      privateName = private.networkOf vm interface;
     in
-    if
+    if privateName != null && cfg.rendered.privateNetworks ? ${privateName} then
+      privateName
+    else if
       lib.elem interface.type [
         "bridge"
         "tap"
       ]
-      && cfg.networks ? ${name}
+      && cfg.rendered.networks ? ${name}
+      && vm.clusterAddresses
     then
       name
     else
@@ -55,9 +61,15 @@ let
       bridged = lib.filter (
         interface: !lib.elem interface.id vm.unbridgedInterfaces
       ) vm.evaluated.config.microvm.interfaces;
-      networks = lib.filter (name: name != null) (map networkOf bridged);
     in
-    lib.optionals (networks != [ ] && vm.clusterAddresses) networks;
+    lib.remove null (map (networkOf vm) bridged);
+  # What a guest configures for an interface in a network, apart from its address.
+  settingsOf =
+    name:
+    let
+      network = cfg.networks.${name};
+    in
+    if network.private == null then network else private.guestSettings name network.private;
 
   evaluate =
     name: vm:
@@ -144,8 +156,19 @@ let
         {
           blixard = {
             inherit (vm) credentials savedFiles scratchVolumes;
-            networks = map (network: cfg.networks.${network}) (networksOf vm);
+            networks = map settingsOf (networksOf vm);
           };
+          # Last, so that the guest's own interfaces keep their order.
+          microvm.interfaces = lib.mkIf (vm.network != [ ]) (
+            lib.mkAfter (
+              lib.imap0 (position: network: {
+                type = "bridge";
+                id = names.interfaceName "vp-${name}" position;
+                bridge = private.bridgeOf network;
+                mac = names.defaultMac name network;
+              }) vm.network
+            )
+          );
         }
         vm.config
       ];
@@ -157,5 +180,6 @@ in
     evaluate
     networkOf
     networksOf
+    settingsOf
     ;
 }

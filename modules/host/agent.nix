@@ -72,7 +72,8 @@ in
         Whether to open the TCP ports of {option}`services.blixard.settings.node.listen` and
         {option}`services.blixard.settings.relay.port` in this host's firewall. Agents communicate over the first. While
         it is closed, the hosts cannot bootstrap a cluster, and this host cannot become a server. Live migrations, and
-        moves and replication of volumes, require the second.
+        moves and replication of volumes, require the second. With private networks, it also opens the UDP port
+        {option}`services.blixard.tunnel.port`.
       '';
     };
 

@@ -25,13 +25,21 @@ let
     || config.services.k3s.enable
     || config.services.rke2.enable;
 
+  # The tap service's own table filters these.
+  ofPrivateNetworks = optionalString cfg.tunnel.enable ''
+    -A blixard-forward -i bx-+ -j ACCEPT
+    -A blixard-forward -o bx-+ -j ACCEPT
+  '';
+
   # Docker sets the policy of iptables' FORWARD chain to DROP, whichever backend the NixOS firewall uses. The jump is appended,
   # so that DOCKER-USER and the administrator's rules come first. `-m physdev` is avoided because it loads br_netfilter.
   allowForward = iptables: ''
     ${iptables}-restore --wait --noflush <<'END'
     *filter
     :blixard-forward - [0:0]
-    ${forEachBridge (bridge: "-A blixard-forward -i ${bridge} -o ${bridge} -j ACCEPT")}COMMIT
+    ${
+      forEachBridge (bridge: "-A blixard-forward -i ${bridge} -o ${bridge} -j ACCEPT")
+    }${ofPrivateNetworks}COMMIT
     END
     ${iptables} --wait -C FORWARD -j blixard-forward 2> /dev/null || ${iptables} --wait -A FORWARD -j blixard-forward
   '';
@@ -67,7 +75,7 @@ in
         ++ lib.attrNames cfg.bridges
         ++ map (lib.removePrefix "bridge:") (lib.filter (lib.hasPrefix "bridge:") needs);
     }
-    (lib.mkIf (cfg.enable && cfg.firewall.allowBridged && bridges != [ ]) {
+    (lib.mkIf (cfg.enable && cfg.firewall.allowBridged && (bridges != [ ] || cfg.tunnel.enable)) {
       # Prerouting cannot tell bridged packets from routed ones, only from those for the host itself.
       networking.firewall = {
         extraReversePathFilterRules = optionalString (backend == "nftables") (

@@ -342,19 +342,26 @@ in
       };
     };
 
-    # Reattaches the taps of running VMs when a bridge is recreated.
+    # Filters the taps of running VMs, reattaches them when a bridge is recreated, and sets up private networks.
     systemd.services.blixard-taps = {
       description = "Blixard tap service";
       stopIfChanged = false;
       wantedBy = [ "multi-user.target" ];
-      path = [ pkgs.nftables ];
+      path = [
+        pkgs.iproute2
+        pkgs.nftables
+      ];
       startLimitIntervalSec = 0;
       serviceConfig =
         confined
         // inRunDirectory
         // {
           Type = "notify";
-          ExecStart = "${blixard} gate taps${lib.optionalString cfg.names " --names"}";
+          ExecStart = toString (
+            [ "${blixard} gate taps" ]
+            ++ lib.optional cfg.names "--names"
+            ++ lib.optional cfg.tunnel.enable "--tunnel-port ${toString cfg.tunnel.port}"
+          );
           Restart = "always";
           RestartSec = "1s";
           # CAP_NET_RAW is for announcing VMs' addresses to their neighbours.

@@ -13,6 +13,7 @@ let
     interface:
     let
       name = "eth${toString interface.position}";
+      inherit (interface.network) private;
       route = gateway: {
         to = if lib.hasInfix ":" gateway then "::/0" else "0.0.0.0/0";
         via = gateway;
@@ -20,6 +21,17 @@ let
       addressing =
         if interface.network == null then
           { dhcp4 = true; }
+        else if private != null then
+          {
+            inherit (private) mtu;
+            routes = map (
+              gateway: route gateway // { metric = private.metric + interface.position; }
+            ) interface.network.gateway;
+            nameservers = {
+              addresses = interface.network.dns;
+              search = [ private.domain ];
+            };
+          }
         else
           {
             routes = map route interface.network.gateway;

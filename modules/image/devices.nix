@@ -3,14 +3,6 @@
 let
   names = import ../lib/replica-names.nix { inherit lib; };
 
-  # A locally administered address. Its last byte leaves room for 256 replicas.
-  defaultMac =
-    name: position:
-    let
-      hash = builtins.hashString "sha256" "blixard:${name}:${toString position}";
-    in
-    "02:${lib.concatStringsSep ":" (lib.genList (n: lib.substring (2 * n) 2 hash) 4)}:00";
-
   extraDiskSlots = lib.listToAttrs (
     map (slot: lib.nameValuePair "disk${toString slot}" slot) (lib.range 1 5)
   );
@@ -45,6 +37,6 @@ in
       inherit (interface) bridge model;
       type = "tap";
       id = names.interfaceName "vm${lib.optionalString (position > 0) (toString position)}-${name}" k;
-      mac = names.macAddress (lib.toLower (lib.defaultTo (defaultMac name position) interface.mac)) k;
+      mac = names.macAddress (lib.toLower (lib.defaultTo (names.defaultMac name (toString position)) interface.mac)) k;
     }) image.interfaces;
 }

@@ -9,16 +9,14 @@
 let
   inherit (lib) concatLines optional optionalAttrs;
   devices = import ./devices.nix { inherit lib; };
-  inherit (import ../guest/guests.nix { inherit cfg lib pkgs; }) networkOf;
+  inherit (import ../guest/guests.nix { inherit cfg lib pkgs; }) networkOf settingsOf;
   unpackers = import ./unpackers.nix;
 
   list = entries: concatLines (map (entry: "#: ${entry}") entries);
   # An empty list is left out.
   listFile = name: entries: optionalAttrs (entries != [ ]) { "bin/blixard-${name}" = list entries; };
 
-  networkNameOf = vm: interface: if vm.clusterAddresses then networkOf interface else null;
-  networksOf =
-    name: vm: lib.remove null (map (networkNameOf vm) (devices.interfaces name vm.image 0));
+  networksOf = name: vm: lib.remove null (map (networkOf vm) (devices.interfaces name vm.image 0));
 
   volumesOf =
     vm: guestPkgs:
@@ -50,7 +48,7 @@ let
         interface:
         interface
         // {
-          network = lib.mapNullable (name: cfg.networks.${name}) (networkNameOf vm interface);
+          network = lib.mapNullable settingsOf (networkOf vm interface);
         }
       ) (devices.interfaces name vm.image k);
       having = attribute: lib.filter (interface: interface.${attribute} != null) interfaces;

@@ -26,6 +26,7 @@ let
         ../cluster/migration.nix
         ../cluster/networks.nix
         ../host/package.nix
+        ../cluster/private-networks.nix
         ../cluster/replication.nix
         ../cluster/scheduling.nix
         ../cluster/shared-storage.nix
@@ -52,6 +53,7 @@ if failed == [ ] then
       inherit (config) warnings;
       inherit (config.services.blixard.rendered)
         needs
+        privateNetworks
         renamedInterfaces
         runners
         sharedInstances

@@ -106,6 +106,9 @@ let
     );
 in
 {
+  # Returns the addresses among values of networkd's Gateway=.
+  plainAddresses = servers: map format (lib.remove null (map parseServer servers));
+
   # Splits a range such as "10.0.0.1-10.0.0.9/24" around the servers that it contains. Returns null if it contains none, or is
   # malformed, which the agent reports; otherwise those `servers` and the remaining `parts`, each with its `text` and `size`.
   split =

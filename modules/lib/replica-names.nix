@@ -28,6 +28,14 @@ in
     else
       "${substring 0 6 id}-${substring 0 8 (builtins.hashString "sha256" name)}";
 
+  # A locally administered address. Its last byte leaves room for 256 replicas.
+  defaultMac =
+    name: interface:
+    let
+      hash = builtins.hashString "sha256" "blixard:${name}:${interface}";
+    in
+    "02:${concatStringsSep ":" (genList (n: substring (2 * n) 2 hash) 4)}:00";
+
   # k is added to the last three bytes.
   macAddress =
     mac: k:

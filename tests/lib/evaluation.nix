@@ -13,6 +13,7 @@ let
 in
 builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   guest-module = ./guest-module.nix;
+  private-networks = ./private-networks.nix;
   refusals = ./refusals.nix;
   released-guests = ../released/guests.nix;
 }

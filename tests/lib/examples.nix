@@ -21,6 +21,7 @@ let
     ../../docs/how-to/take-snapshots.md
     ../../docs/how-to/update-vms.md
     ../../docs/how-to/use-other-networks.md
+    ../../docs/how-to/use-rented-servers.md
     ../../docs/how-to/use-volumes.md
     ../../docs/tutorials/existing-flake.md
     ../../docs/tutorials/migrate-existing-vms.md

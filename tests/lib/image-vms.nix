@@ -16,6 +16,7 @@ in
     gateway = [ "192.168.1.254" ];
     dns = [ "192.168.1.254" ];
   };
+  networks.backend.private.subnet = "10.80.0.0/24";
   vms = {
     # A guest that has only its firmware. The UEFI shell can read and write its disks and variables.
     firmware = emulated // {
@@ -63,6 +64,17 @@ in
       live = "exec:true";
       stopTimeoutSeconds = 600;
       ready = "exec:test -e /run/cloud-init/result.json";
+    };
+    proxy = emulated // {
+      image = {
+        inherit source;
+        sizeMiB = 1280;
+        cloudInit.ssh_genkeytypes = [ "ed25519" ];
+        interfaces = [ { } ];
+      };
+      network = "backend";
+      memoryMiB = 768;
+      ready = "exec:grep 1370 /sys/class/net/eth1/mtu && grep DNS=10.80.0.1 /run/systemd/netif/state && ip route | grep 'via 10.80.0.1' && ip route get 192.0.2.1 | grep eth0";
     };
     # An imported machine, with the hardware that Proxmox gives it by default.
     imported = emulated // {

@@ -171,7 +171,7 @@ let
       inherit (rendered host) manifest;
     in
     {
-      inherit (manifest) networks;
+      inherit (manifest) networks privateNetworks;
       vms = lib.mapAttrs (name: vm: {
         entry = removeAttrs manifest.vms.${name} [ "runners" ];
         inherit (lib.head vm.runners) files;
@@ -205,6 +205,7 @@ in
         hasOwn =
           hasProxy
           || uses
+          || evaluated.services.blixard.tunnel.enable
           || of.config ? backups
           || evaluated.services.blixard.sharedStorage.mountPoints != [ ];
       in

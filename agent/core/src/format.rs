@@ -247,8 +247,9 @@ since!(since_5, 5);
 since!(since_6, 6);
 since!(since_7, 7);
 since!(since_8, 8);
-#[cfg(feature = "next-level")]
 since!(since_9, 9);
+#[cfg(feature = "next-level")]
+since!(since_10, 10);
 
 /// A field value whose required level depends on the value, because later levels extended the field's range.
 pub trait MinLevel {
@@ -287,6 +288,7 @@ fn level_of_needs<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
         Need::Bridge(_) | Need::File(_) => 5,
         Need::Link(_) | Need::Mount(_) | Need::Reset => 7,
         Need::Directory(_) => 8,
+        Need::Network(_) => 9,
     };
     Level(needs.into_iter().map(level).max().unwrap_or(5))
 }

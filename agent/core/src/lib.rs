@@ -9,6 +9,7 @@ pub mod limits;
 pub mod manifest;
 pub mod membership;
 pub mod migration;
+pub mod network;
 pub mod predict;
 pub mod reconcile;
 pub mod refusal;

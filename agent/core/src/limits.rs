@@ -48,6 +48,10 @@ limits! {
     NETWORKS = 256, "networks", "`networks`";
     NETWORK_NAME = 63, "bytes", "network name";
     RANGES = 2, "ranges", "address ranges of a network";
+    GATEWAYS = 16, "addresses", "gateways of a network in `antiSpoofing`";
+    PRIVATE_NETWORKS = 32, "networks", "`privateNetworks`";
+    PRIVATE_NETWORK_NAME = types::NetworkName::MAX_CHARS, "characters", "name of a private network";
+    TUNNEL_HOSTS = types::HostSlot::COUNT as usize, "hosts", "hosts with private networks";
 
     VM_NAME = types::MAX_VM_NAME, "characters", "VM or task name";
     REPLICAS = 1000, "replicas", "`runners`";

@@ -33,7 +33,7 @@ pub use encoding::strip_bom;
 pub use json::with_upgrade_hint;
 use json::{ROOT_PATH, from_json, unique_keys};
 pub use migration::{LiveMode, MigrationPolicy};
-pub use networks::Networks;
+pub use networks::{AntiSpoofing, Networks, PrivateNetwork, PrivateNetworks};
 pub use nodes::DeclaredNode;
 pub use placement::{PlacementRules, RuleViolation};
 pub use violation::{InvalidField, Violation};
@@ -60,7 +60,7 @@ const STORED_SIZING: Level = Level(6);
 
 /// The declared VMs, hosts and settings. A manifest is complete: a previously declared VM that it omits is removed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Manifest {
     version: u32,
     #[serde(default)]
@@ -71,6 +71,10 @@ pub struct Manifest {
     pub nodes: BTreeMap<NodeName, DeclaredNode>,
     #[serde(default, with = "format::since_5")]
     pub networks: Networks,
+    #[serde(default, with = "format::since_9")]
+    pub private_networks: PrivateNetworks,
+    #[serde(default, with = "format::since_9")]
+    pub anti_spoofing: AntiSpoofing,
 }
 
 /// Why a file is not a valid manifest.
@@ -152,9 +156,15 @@ impl Manifest {
     }
 
     pub(crate) fn without_vms(&self) -> Self {
-        let nodes = self.nodes.clone();
-        let networks = self.networks.clone();
-        Self { version: self.version, cluster: self.cluster, vms: BTreeMap::new(), nodes, networks }
+        Self {
+            version: self.version,
+            cluster: self.cluster,
+            vms: BTreeMap::new(),
+            nodes: self.nodes.clone(),
+            networks: self.networks.clone(),
+            private_networks: self.private_networks.clone(),
+            anti_spoofing: self.anti_spoofing.clone(),
+        }
     }
 
     pub fn instances(&self) -> impl Iterator<Item = InstanceId> {
@@ -168,7 +178,7 @@ impl Manifest {
     pub fn validate(&self) -> Result<(), InvalidField> {
         self.cluster.validate()?;
         nodes::validate(&self.nodes)?;
-        networks::validate(&self.networks, &self.vms)?;
+        networks::validate(self)?;
         let mut total = Resources::default();
         let mut owners = BTreeMap::new();
         let path = |vm: &VmName, replica: usize| format!("vms.{vm}.runners[{replica}]");

@@ -17,10 +17,11 @@ use crate::command::{
 use crate::fence::SuspensionId;
 use crate::format;
 use crate::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
+use crate::network::Directory;
 use crate::refusal::Refusal;
 use crate::types::{
-    Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeId, NodeName, NodeRole,
-    RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, UserName, VmName,
+    Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, HostSlot, InstanceId, Level, NodeId, NodeName,
+    NodeRole, RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, UserName, VmName,
 };
 
 mod assignment;
@@ -30,6 +31,7 @@ mod cost;
 mod dispatch;
 mod events;
 mod index;
+mod networks;
 mod packed;
 mod rows;
 mod sessions;
@@ -116,6 +118,8 @@ pub struct State {
     sessions: sessions::Sessions,
     index: index::Indexes,
     needs: workload::needs::Needs,
+    /// What a worker has received in its assignment. A server derives it.
+    received_directory: Option<Box<Directory>>,
     /// The rows that the current entry has written or removed.
     dirty: rows::Dirty,
 }
@@ -202,6 +206,9 @@ pub struct Node {
     /// The last suspension that the node has reported.
     #[serde(default, with = "format::since_8")]
     pub last_suspension: Option<SuspensionId>,
+    /// Assigned when the node first registers a tunnel.
+    #[serde(default, with = "format::since_9")]
+    pub slot: Option<HostSlot>,
 }
 
 impl Node {
@@ -276,6 +283,9 @@ impl State {
         if dirty.cluster || dirty.runners {
             // The cluster row determines whether anything may start at all, and every node looks for new runners.
             nodes.extend(self.nodes.keys());
+        }
+        if self.may_change_directories(&dirty) {
+            nodes.extend(self.nodes.iter().filter(|(_, node)| node.raft.is_none()).map(|(id, _)| id));
         }
         // The target of a move keeps its copy while the primary is unreachable.
         let copies = dirty.node_liveness.iter().flat_map(|node| self.copies_on(*node));

@@ -15,6 +15,7 @@ mod hash;
 mod health_check;
 mod lease;
 mod need;
+mod network;
 mod priority;
 mod public_key;
 mod range;
@@ -36,6 +37,7 @@ pub use hash::Hash;
 pub use health_check::{CheckMethod, HealthCheck};
 pub use lease::{BootTime, Failover, InvalidLease, LeaseTerms, NodeEpoch, Nonce};
 pub use need::Need;
+pub use network::{HostSlot, NetworkName, Subnet, TunnelKey};
 pub use priority::{InvalidPriority, Priority};
 pub use public_key::PublicKey;
 pub use range::AddressRange;
@@ -97,11 +99,18 @@ pub enum InvalidValue {
     Check { text: String },
     #[error(
         "{text:?} is not a host requirement: expected bridge:NAME, link:NAME, file:/PATH, directory:/PATH, \
-         mount:/PATH or fence:reset"
+         mount:/PATH, network:NAME or fence:reset"
     )]
     Need { text: String },
     #[error("{text:?} is not a range of addresses in one network: expected a value such as 10.0.0.100-10.0.0.199/24")]
     Range { text: String },
+    #[error(
+        "{text:?} is not a subnet for a private network: expected a /16 to /24 within 10.0.0.0/8, 172.16.0.0/12 or \
+         192.168.0.0/16, such as 10.80.0.0/24"
+    )]
+    Subnet { text: String },
+    #[error("{text:?} is not a WireGuard public key")]
+    TunnelKey { text: String },
     #[error("{text:?} is not a host role: expected auto, server or worker")]
     Role { text: String },
     #[error("{text:?} is not a user role: expected viewer, operator or admin")]
@@ -195,7 +204,7 @@ impl Level {
     /// The level that every agent supports.
     pub const OLDEST: Self = Self(1);
     /// The newest level that this agent supports.
-    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 9 } else { 8 });
+    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 10 } else { 9 });
 }
 number_newtype!(
     /// A Raft term. Each term has at most one leader.

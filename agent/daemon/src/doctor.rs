@@ -14,7 +14,7 @@ mod relay;
 mod volumes;
 
 /// Each check's name, its message when all hosts pass, and its per-host function.
-pub const CHECKS: [(&str, &str, Check); 17] = [
+pub const CHECKS: [(&str, &str, Check); 18] = [
     ("clock", "the clocks are within a second of each other", clock),
     ("watchdog", "every fence has a watchdog device", watchdog),
     ("kvm", "every host can use KVM", kvm),
@@ -22,6 +22,7 @@ pub const CHECKS: [(&str, &str, Check); 17] = [
     ("mtu", "the MTUs of the bridges and their ports match", mtu),
     ("firewall", "no firewall rule was found that drops bridged traffic", network::firewall),
     ("antispoofing", "no tap lacks its anti-spoofing rules", network::antispoofing),
+    ("networks", "all hosts have the private networks, and their tunnels work", network::private),
     ("macvtap", "no macvtap has IPv6 enabled on its host", network::macvtap),
     ("fsync", "disk write latency is low enough", fsync),
     ("disk", "all disks have enough free space", disk),

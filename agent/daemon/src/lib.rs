@@ -10,6 +10,7 @@ mod host_report;
 pub mod http_listener;
 mod manifest_upload;
 mod metrics;
+mod network;
 mod notifications;
 pub mod power_off;
 pub mod reconciler;

@@ -137,3 +137,7 @@ function poll(signal, path, intervalMs, store) {
 
 /** Returns the addresses that the cluster has assigned, and those that the guest reports. @param {Instance} instance */
 export const addressesOf = (instance) => [...instance.addresses, ...instance.guest_addresses];
+
+/** Describes the networks of an instance or a host. @param {{ networks: Attachment[] }} owner */
+export const networksOf = ({ networks }) =>
+  networks.map((one) => `${one.network}: ${one.addresses.join(" ") || "not set up"} ${one.dns_name}`.trim()).join(", ");

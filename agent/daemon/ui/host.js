@@ -1,7 +1,7 @@
 // The host view: its load, its VMs, the impact of losing it, and its history.
 
 import { actionButton, hostSubject } from "./actions.js";
-import { cluster, mayCall } from "./cluster.js";
+import { cluster, mayCall, networksOf } from "./cluster.js";
 import { eventList, facts, fault, hostBadge, html, Lazy, lines, linked, Panel, since } from "./components.js";
 import { physicalCpus } from "./health.js";
 import { labels } from "./hosts.js";
@@ -94,6 +94,7 @@ function about(host) {
     [host.alive ? "Up for" : "Unreachable for"]: since(host.since),
     Role: host.role,
     Address: host.address,
+    "Private networks": networksOf(host),
     Lease: worker?.no_fence ? `none: ${worker.no_fence}` : host.lease,
     System: worker && `${worker.system}, ${worker.kvm ? "with" : "without"} KVM`,
     CPUs: worker && cpus(worker),

@@ -1,7 +1,7 @@
 // The instance view: its state and the reason for it, its log, usage, restore points, consoles and history.
 
 import { actionButton, instanceSubject, vmSubject } from "./actions.js";
-import { addressesOf, cluster, mayCall } from "./cluster.js";
+import { addressesOf, cluster, mayCall, networksOf } from "./cluster.js";
 import {
   badge,
   eventList,
@@ -125,6 +125,7 @@ function about(shown, details) {
     Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[shown.state],
     Restarts: shown.restarts,
     Addresses: addressesOf(shown).join(", "),
+    Networks: networksOf(shown),
     CPU: count(shown.vcpus, "vCPU") + (processor ? `, ${duration(processor / 1e6)} of CPU time` : ""),
     Memory: (memory ? `${bytes(memory)} used of ` : "") + size(shown.memory_mib),
     Volumes: shown.disk_mib > 0 && [size(shown.disk_mib), shown.volumes_host && [" on ", hostLink(shown.volumes_host)]],

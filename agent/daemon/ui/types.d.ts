@@ -1,6 +1,7 @@
 // Types of the agent's responses: the parts of proto/api.proto that the web UI reads.
 
 type Amount = { free: number; total: number };
+type Attachment = { network: string; addresses: string[]; dns_name: string };
 
 interface Host {
   name: string;
@@ -13,6 +14,7 @@ interface Host {
   availability: string;
   held: number;
   lease: string;
+  networks: Attachment[];
   worker: {
     cpus: Amount;
     max_vcpus: number;
@@ -37,6 +39,7 @@ interface Instance {
   runner: string;
   addresses: string[];
   guest_addresses: string[];
+  networks: Attachment[];
   has_display: boolean;
   vcpus: number;
   memory_mib: number;

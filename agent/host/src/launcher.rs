@@ -58,8 +58,8 @@ use crate::files::fd_link;
 use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files, shares, socket_access};
 use crate::hypervisor::holds;
 use crate::import::seed;
-use crate::net::bridge;
 use crate::net::tap::Taps;
+use crate::net::{bridge, private};
 use crate::relay::{self, RelayError};
 use crate::requirements::access;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
@@ -114,11 +114,7 @@ pub enum LauncherCommand {
     /// End the hold of a backup (`ExecStopPost=`)
     EndHold { name: String },
     /// Run the tap service, which keeps the taps of running VMs attached to their bridges
-    Taps {
-        /// Publish VM names over mDNS on this host's bridges
-        #[arg(long)]
-        names: bool,
-    },
+    Taps(bridge::Options),
     /// Run the console service, which serves the serial consoles of all VMs
     Consoles,
     /// Run the disk watch service, which detects full and failed disks, and resumes the guests that wait for them
@@ -205,7 +201,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
             parse_instance(name).and_then(|id| pause::pause(&run_dir, &id, holds::Hold::Backup))
         }
         LauncherCommand::EndHold { name } => parse_instance(name).map(|id| holds::backup::end(&run_dir, &id)),
-        LauncherCommand::Taps { names } => bridge::run(&run_dir, *names).map_err(LauncherError::TapService),
+        LauncherCommand::Taps(options) => bridge::run(&run_dir, options).map_err(LauncherError::TapService),
         LauncherCommand::Consoles => service::run(&run_dir).map_err(LauncherError::Consoles),
         LauncherCommand::DiskWatch => disk_watch::run(&run_dir).map_err(LauncherError::DiskWatch),
         LauncherCommand::Mount { user, group, once, mount_point } => {
@@ -387,9 +383,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         seed::create_missing(runner, &installed.work_dir, &ids)
             .map_err(|source| LauncherError::Start { name: name(), source: source.into() })?;
     }
-    let taps = Taps::from_runner(runner);
-    taps.and_then(|taps| taps.create(ids.uid, installed.bridge.as_deref()))
-        .map_err(|source| LauncherError::Taps { name: name(), source })?;
+    create_taps(run_dir, installed, &ids)?;
     devices::set_up(run_dir, installed, &ids).map_err(|source| LauncherError::Devices { name: name(), source })?;
     if let Err(error) = disk_watch::request(run_dir, &installed.unit) {
         eprintln!("blixard gate: {} will not resume automatically after a full disk: {error}", name());
@@ -428,6 +422,16 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     }
     Ok(reception.map_or(Start::Boot(mode), Start::Reception))
+}
+
+fn create_taps(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) -> Result<(), LauncherError> {
+    let name = || installed.unit.instance.to_string();
+    let failed = |source| LauncherError::Taps { name: name(), source };
+    let not_ready = |source| LauncherError::Start { name: name(), source: Box::new(source) };
+    let taps = Taps::from_runner(&Runner::of(&installed.unit.runner)).map_err(failed)?;
+    private::start::await_bridges(run_dir, &taps).map_err(not_ready)?;
+    taps.create(owner.uid, installed.bridge.as_deref()).map_err(failed)?;
+    private::start::await_rules(run_dir, &taps).map_err(not_ready)
 }
 
 /// Checks the runner's shares as the VM user.

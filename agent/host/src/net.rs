@@ -1,11 +1,16 @@
-//! VM networking on the host: tap and macvtap devices, bridges, anti-spoofing rules and announcements.
+//! VM networking on the host: tap and macvtap devices, bridges, private networks, anti-spoofing rules and announcements.
 
 pub mod antispoof;
 pub mod bridge;
+pub mod exchange;
 pub mod firewall;
-pub mod garp;
+mod garp;
 pub mod host_addresses;
+mod link;
 pub mod macvtap;
-pub mod mdns;
+mod mdns;
+mod nft;
+mod port;
+pub mod private;
 pub mod ruleset;
 pub mod tap;

@@ -1,4 +1,4 @@
-//! Checks which VM requirements (bridges, links, files, directories, mounts and the fence) this host meets.
+//! Checks which VM requirements (bridges, networks, links, files, directories, mounts and the fence) this host meets.
 
 pub mod access;
 mod directory_checks;
@@ -9,6 +9,7 @@ use std::path::Path;
 use blixard_core::types::Need;
 
 use crate::net::bridge::is_bridge;
+use crate::net::exchange::Status;
 use crate::run_dir::RunDir;
 use crate::shared_storage::monitor;
 
@@ -25,6 +26,7 @@ pub fn met(
         Need::Link(name) => Path::new("/sys/class/net").join(name).join("ifindex").exists(),
         Need::File(_) | Need::Directory(_) => is_readable(need),
         Need::Mount(path) => monitor::is_usable(run_dir, Path::new(path), blixard_sys::boot_time::now()),
+        Need::Network(name) => Status::read(run_dir).has_network(name),
         Need::Reset => can_reset,
     };
     needs.into_iter().filter(is_met).collect()

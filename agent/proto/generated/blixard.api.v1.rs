@@ -226,6 +226,13 @@ pub struct Node {
     /// Whether the node is a server whose state differs from the majority's, or that does not respond to the leader.
     #[prost(bool, tag = "13")]
     pub out_of_sync: bool,
+    /// All private networks. The node has no address in one that it has not set up.
+    #[prost(message, repeated, tag = "14")]
+    pub networks: ::prost::alloc::vec::Vec<Attachment>,
+    /// The hosts to which the node's tunnel loses packets.
+    #[prost(string, repeated, tag = "15")]
+    #[serde(skip)]
+    pub broken_tunnels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -257,7 +264,7 @@ pub struct Worker {
     pub max_vcpus: u32,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Instance {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -356,6 +363,21 @@ pub struct Instance {
     /// Whether AttachDisplay can connect to the instance.
     #[prost(bool, tag = "33")]
     pub has_display: bool,
+    /// The networks of `addresses`.
+    #[prost(message, repeated, tag = "34")]
+    pub networks: ::prost::alloc::vec::Vec<Attachment>,
+}
+/// The addresses of an instance or a host in one network.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Attachment {
+    #[prost(string, tag = "1")]
+    pub network: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set for an instance on a private network.
+    #[prost(string, tag = "3")]
+    pub dns_name: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -109,6 +109,12 @@ problem_codes! {
     SharedStorageMismatch = "shared-storage-mismatch", Error;
     ShareUnavailable = "share-unavailable", Error;
     AddressConflict = "address-conflict", Error;
+    HostAddressClaimed = "host-address-claimed", Error;
+    SpoofingDetected = "spoofing-detected", Notice;
+    AntiSpoofingFailed = "anti-spoofing-failed", Error;
+    NetworkUnavailable = "network-unavailable", Error;
+    TunnelBroken = "tunnel-broken", Error;
+    TunnelFragments = "tunnel-fragments", Notice;
     BackupOverdue = "backup-overdue", Error;
     BackupFailed = "backup-failed", Notice;
     BackupDamaged = "backup-damaged", Error;

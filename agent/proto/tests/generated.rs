@@ -5,8 +5,9 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 33] = [
+const SHOWN: [&str; 34] = [
     "Amount",
+    "Attachment",
     "BackupVolume",
     "Cluster",
     "CopyProgress",
@@ -42,7 +43,7 @@ const SHOWN: [&str; 33] = [
 ];
 
 /// Fields that the web UI does not show. They would make up a quarter of its initial status.
-const UNSHOWN: [&str; 9] = [
+const UNSHOWN: [&str; 10] = [
     "Instance.about_to_be_placed",
     "Instance.failover",
     "Instance.generation",
@@ -51,6 +52,7 @@ const UNSHOWN: [&str; 9] = [
     "Instance.owner",
     "Instance.priority",
     "Instance.replica",
+    "Node.broken_tunnels",
     "Worker.hypervisors",
 ];
 

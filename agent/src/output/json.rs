@@ -226,6 +226,8 @@ struct Vm {
     addresses: Vec<String>,
     /// The other IP addresses that the guest's qemu-guest-agent reports.
     guest_addresses: Vec<String>,
+    /// The networks of `addresses`.
+    networks: Vec<serde_json::Value>,
     /// The cause of the last exit, such as shutdown or kernel-panic; null if unknown.
     last_exit: Option<String>,
     /// The host that has the instance's volumes; null if it has none.
@@ -386,6 +388,7 @@ impl From<proto::Instance> for Vm {
             priority: instance.priority,
             addresses: instance.addresses,
             guest_addresses: instance.guest_addresses,
+            networks: instance.networks.into_iter().map(attachment).collect(),
             last_exit: some(instance.last_exit),
             volumes_node: some(instance.volumes_host),
             standby: instance.standby.as_ref().map(super::volumes::standby_json),
@@ -521,6 +524,10 @@ pub fn tasks(tasks: Vec<proto::Task>) -> String {
 /// Renders one line of a task's output, without a trailing newline.
 pub fn task_log_line(task: &proto::Task, line: &proto::LogLine) -> String {
     json!({ "at": line.at, "task": task.name, "node": task.node, "text": line.text }).to_string()
+}
+
+fn attachment(proto::Attachment { network, addresses, dns_name }: proto::Attachment) -> serde_json::Value {
+    json!({ "network": network, "addresses": addresses, "dnsName": (!dns_name.is_empty()).then_some(dns_name) })
 }
 
 fn line_of(value: &serde_json::Value) -> String {

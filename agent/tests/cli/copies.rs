@@ -310,7 +310,7 @@ async fn volumes_do_not_move_while_an_agent_is_too_old() {
     let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     hosts[ALPHA].traits.max_level = Level(6);
     let cluster = Cluster::of(hosts, 1).await;
-    cluster.until("status", "8 once Blixard is upgraded on alpha").await;
+    cluster.until("status", "once Blixard is upgraded on alpha").await;
     for line in ["vm move db --to beta", "node drain alpha --with-volumes", "rollout reboot --with-volumes"] {
         assert_says(&cluster.run(line).await, 1, &["requires feature level 7", "upgrade Blixard on alpha"]);
     }

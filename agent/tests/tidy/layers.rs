@@ -32,7 +32,8 @@ const HOST: &[&str] = &[
 ];
 
 /// The modules of `blixard-core` that define what the state is given. They must not import it.
-const BELOW_STATE: &[&str] = &["command", "limits", "manifest", "migration", "refusal", "replication", "types", "unit"];
+const BELOW_STATE: &[&str] =
+    &["command", "limits", "manifest", "migration", "network", "refusal", "replication", "types", "unit"];
 
 /// An import of a module that is above the importing one.
 pub fn upward_imports(sources: &[Source]) -> Vec<String> {

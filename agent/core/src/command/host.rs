@@ -9,6 +9,7 @@ use super::RunnerInventory;
 use crate::fence::SuspensionPolicy;
 use crate::format;
 use crate::migration::HostCpu;
+use crate::network::Tunnel;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
 
 /// Maximum number of addresses that a host registers.
@@ -69,6 +70,9 @@ pub struct NodeInfo {
     pub is_disk_full: bool,
     #[serde(default, with = "format::since_8")]
     pub suspension: SuspensionPolicy,
+    /// `None` unless the host takes part in private networks.
+    #[serde(default, with = "format::since_9")]
+    pub tunnel: Option<Box<Tunnel>>,
 }
 
 impl NodeInfo {

@@ -82,7 +82,7 @@ impl Command {
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
-            Self::UpgradeProbe { .. } => Level(9),
+            Self::UpgradeProbe { .. } => Level(10),
         }
     }
 

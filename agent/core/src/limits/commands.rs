@@ -3,7 +3,7 @@
 use super::{
     ADDRESS, AUDIT_TEXT, CAPABILITIES, CONFIG_ENTRIES, EXAMINED_RUNNERS, Excess, HOST_FACTS, MANIFEST_PART,
     MANIFEST_PARTS, MESSAGE, NAME, PEM_FILE, REBOOT_HOSTS, REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS,
-    TASK_COMMAND, VMS, check_labels, check_manifest, check_vm,
+    TASK_COMMAND, TUNNEL_HOSTS, VMS, check_labels, check_manifest, check_vm,
 };
 use crate::command::{
     Command, Downtime, Entry, ManifestOrigin, NodeInfo, ShutdownStep, TaskReport, TaskSpec, VmReport,
@@ -160,6 +160,8 @@ fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     CAPABILITIES.check("the needs that the host meets", host.capabilities.len())?;
     CAPABILITIES.check("the host's shared mounts", host.storage_ids.len())?;
     host.storage_ids.keys().try_for_each(|path| MESSAGE.check("a mount point of the host", path.len()))?;
+    TUNNEL_HOSTS
+        .check("the faults of the host's tunnel", host.tunnel.as_ref().map_or(0, |tunnel| tunnel.faults.len()))?;
     if let Some(runners) = &host.runners {
         let count = runners.absent.len() + runners.unavailable.len() + runners.unavailable_booted.len();
         EXAMINED_RUNNERS.check("the runners that the host lacks", count)?;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{
-    ADDRESSED_INTERFACES, DECLARED_HOSTS, Excess, HEALTH_CHECK, INSTANCES, INTERFACES, MANIFEST_COPIES, NETWORK_NAME,
-    NETWORKS, RANGE_COPIES, RANGES, RELATED_INSTANCES, REPLICAS, RULE_ENTRIES, SYSTEM, USE, USES, VM_COPIES, VMS,
-    check_labels,
+    ADDRESSED_INTERFACES, DECLARED_HOSTS, Excess, GATEWAYS, HEALTH_CHECK, INSTANCES, INTERFACES, MANIFEST_COPIES,
+    NETWORK_NAME, NETWORKS, PRIVATE_NETWORKS, RANGE_COPIES, RANGES, RELATED_INSTANCES, REPLICAS, RULE_ENTRIES, SYSTEM,
+    USE, USES, VM_COPIES, VMS, check_labels,
 };
 use crate::manifest::{Manifest, VmSpec};
 use crate::types::VmName;
@@ -25,6 +25,12 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
     for (name, ranges) in networks {
         NETWORK_NAME.check("a key of networks", name.len())?;
         RANGES.check(format_args!("networks.{name}"), ranges.len())?;
+    }
+    PRIVATE_NETWORKS.check("privateNetworks", manifest.private_networks.len())?;
+    NETWORKS.check("antiSpoofing", manifest.anti_spoofing.len())?;
+    for (name, gateways) in &manifest.anti_spoofing {
+        NETWORK_NAME.check("a key of antiSpoofing", name.len())?;
+        GATEWAYS.check(format_args!("antiSpoofing.{name}"), gateways.len())?;
     }
     let mut instances = 0;
     let mut addressed = 0;

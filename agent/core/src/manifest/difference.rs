@@ -10,8 +10,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AdoptionPolicy, SchedulingPolicy, UpdatePolicy, VmSpec};
-use crate::types::{Failover, LeaseTerms, NodeName, Priority, VmName};
+use super::{AdoptionPolicy, PrivateNetwork, SchedulingPolicy, UpdatePolicy, VmSpec};
+use crate::types::{Failover, LeaseTerms, NetworkName, NodeName, Priority, VmName};
 
 /// A changed setting, host key or VM. It is displayed as one line.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -30,6 +30,9 @@ pub enum Difference {
     VmRemoved(VmName),
     VmChanged(VmName, Vec<VmDifference>),
     Scheduling([SchedulingPolicy; 2]),
+    PrivateNetwork(NetworkName, [Option<PrivateNetwork>; 2]),
+    /// The LAN, and whether it has anti-spoofing afterwards.
+    AntiSpoofing(String, bool),
 }
 
 /// A changed part of a VM's declaration.
@@ -57,6 +60,7 @@ pub enum VmDifference {
     MigrationSettings,
     PlacementRules,
     DiskLimits,
+    Router([bool; 2]),
 }
 
 impl VmDifference {
@@ -85,6 +89,18 @@ impl fmt::Display for Difference {
             Self::UpdatesPerHost([before, after]) => setting("updatesPerHost", before, after),
             Self::KeepTasksSeconds([before, after]) => setting("keepTasksSeconds", before, after),
             Self::Scheduling([before, after]) => setting("scheduling", before, after),
+            Self::PrivateNetwork(name, [None, Some(after)]) => write!(f, "add network {name}: {after}"),
+            Self::PrivateNetwork(name, [Some(before), Some(after)]) => {
+                write!(f, "change network {name}: {before} → {after}")?;
+                f.write_str(if before.subnet == after.subnet {
+                    ""
+                } else {
+                    "; its VMs are disconnected until they restart"
+                })
+            }
+            Self::PrivateNetwork(name, [_, None]) => write!(f, "remove network {name}"),
+            Self::AntiSpoofing(name, true) => write!(f, "enable anti-spoofing on network {name}"),
+            Self::AntiSpoofing(name, false) => write!(f, "disable anti-spoofing on network {name}"),
             Self::KeyAdded(node) => write!(f, "add the key of {node}"),
             Self::KeyRemoved(node) => write!(f, "remove the key of {node}"),
             Self::KeyChanged(node) => write!(f, "change the key of {node}"),
@@ -116,6 +132,7 @@ impl fmt::Display for VmDifference {
             Self::MigrationSettings => f.write_str("new migration settings"),
             Self::PlacementRules => f.write_str("new placement rules"),
             Self::DiskLimits => f.write_str("new disk limits"),
+            Self::Router([before, after]) => write!(f, "router {before} → {after}"),
         }
     }
 }

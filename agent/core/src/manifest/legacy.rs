@@ -32,8 +32,9 @@ impl Difference {
             Self::KeepTasksSeconds([before, after]) => {
                 &format!("tasks that are over are kept for {before} → {after} s")
             }
-            // This cannot occur below level 7.
+            // These cannot occur below level 7.
             Self::Scheduling(_) => "scheduling",
+            Self::PrivateNetwork(..) | Self::AntiSpoofing(..) => "networks",
         };
         format!("change the cluster: {setting}")
     }

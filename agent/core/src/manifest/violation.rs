@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::MIN_REPLACE_AFTER_SECONDS;
-use super::networks::MAX_INTERFACES;
+use super::networks::{MAX_INTERFACES, MAX_MTU, MIN_MTU};
 use super::{MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES, RuleViolation};
 use crate::types::{Hypervisor, NodeName, StorePath};
 use crate::unit::MAX_STOP_TIMEOUT_SECONDS;
@@ -59,13 +59,20 @@ pub enum Violation {
     PinnedReplication,
     Rule(RuleViolation),
     DiskLimitsNeedQemu(Hypervisor),
+    /// The other network.
+    OverlappingNetwork(String),
+    NetworkNameTaken,
+    Mtu(u16),
 }
 
 impl Violation {
     /// Returns the quoted input, if its type does not bound its length.
     pub(crate) fn unbounded_input(&mut self) -> Option<&mut String> {
         match self {
-            Self::UnknownNetwork(input) | Self::System(input) | Self::LabelKey(input) => Some(input),
+            Self::UnknownNetwork(input)
+            | Self::OverlappingNetwork(input)
+            | Self::System(input)
+            | Self::LabelKey(input) => Some(input),
             _ => None,
         }
     }
@@ -118,6 +125,9 @@ impl fmt::Display for Violation {
             }
             Self::NothingToReplicate => f.write_str("must be 1 for a VM without volumes"),
             Self::PinnedReplication => f.write_str("must be 1 for a VM that is pinned to a host"),
+            Self::OverlappingNetwork(other) => write!(f, "overlaps network {other:?}; choose another subnet"),
+            Self::NetworkNameTaken => f.write_str("a LAN has this name; choose another"),
+            Self::Mtu(mtu) => write!(f, "must be from {MIN_MTU} to {MAX_MTU}, not {mtu}"),
             Self::Rule(violation) => violation.fmt(f),
             Self::DiskLimitsNeedQemu(hypervisor) => write!(f, "disk limits require QEMU, but the VM uses {hypervisor}"),
         }

@@ -120,9 +120,12 @@ pub struct VmSpec {
     pub placement: Option<Box<PlacementRules>>,
     #[serde(default, with = "format::since_8")]
     pub disk_limits: DiskLimits,
+    /// Whether the guest may send from other addresses on a LAN, answer DHCP, and send router advertisements.
+    #[serde(default, with = "format::since_9")]
+    pub router: bool,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
-    #[serde(default, with = "format::since_9")]
+    #[serde(default, with = "format::since_10")]
     pub motto: Option<String>,
 }
 
@@ -178,6 +181,7 @@ impl VmSpec {
             migration: MigrationPolicy::default(),
             placement: None,
             disk_limits: DiskLimits::default(),
+            router: false,
             #[cfg(feature = "next-level")]
             motto: None,
         }
@@ -300,6 +304,7 @@ impl VmSpec {
             (self.migration != after.migration).then_some(VmDifference::MigrationSettings),
             (self.placement != after.placement).then_some(VmDifference::PlacementRules),
             (self.disk_limits != after.disk_limits).then_some(VmDifference::DiskLimits),
+            changed(self.router, after.router).map(VmDifference::Router),
         ];
         parts.into_iter().flatten().collect()
     }
@@ -323,6 +328,7 @@ impl VmSpec {
             migration: other.migration,
             placement: other.placement.clone(),
             disk_limits: other.disk_limits,
+            router: other.router,
             ..self.clone()
         }
     }

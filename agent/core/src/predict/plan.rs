@@ -4,7 +4,7 @@
 use std::fmt;
 
 use crate::command::InstancePhase;
-use crate::manifest::{Manifest, Networks, UpdatePolicy, VmDifference, VmSpec};
+use crate::manifest::{Manifest, PrivateNetworks, UpdatePolicy, VmDifference, VmSpec};
 use crate::refusal::Refusal;
 use crate::state::{CachedState, Owner, Placement, State};
 use crate::types::{InstanceId, StorePath};
@@ -164,11 +164,12 @@ fn is_active(placement: &Placement) -> bool {
 
 /// Returns whether an instance keeps its networks and their prefix lengths. A guest reads both only at boot.
 fn keeps_addresses(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId, spec: &VmSpec) -> bool {
-    let prefixes = |networks: &Networks, name: &String| -> Vec<_> {
-        networks.get(name).into_iter().flatten().map(|range| range.prefix).collect()
-    };
     state.desired_spec(id).is_none_or(|before| before.addresses == spec.addresses)
-        && spec.addresses.iter().all(|name| prefixes(state.networks(), name) == prefixes(&manifest.networks, name))
+        && spec.addresses.iter().all(|name| {
+            let subnet = |networks: &PrivateNetworks| networks.get(name.as_str()).map(|network| network.subnet);
+            state.ranges(name).map(|range| range.prefix).eq(manifest.ranges(name).map(|range| range.prefix))
+                && subnet(state.private_networks()) == subnet(&manifest.private_networks)
+        })
 }
 
 /// Returns one line per change, with cluster and host changes first, or the reason why the manifest would be rejected.

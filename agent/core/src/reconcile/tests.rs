@@ -432,6 +432,6 @@ fn a_pause_during_the_boot_is_reported_without_a_message() {
     let paused = Observed { paused: [id("web-0")].into(), ..booting.clone() };
     let (vms, tasks) = report(HERE, &fixture.state, &paused, &KnownAttempts::default());
     fixture.propose(Command::Report { node: HERE, vms, tasks });
-    assert_eq!(fixture.state.health(&id("web-0")), Some(crate::state::Health::WaitingForDisk));
+    assert_eq!(fixture.state.health(&id("web-0")), Some(crate::state::Health::Paused));
     assert_eq!(phases(&fixture, &booting), [InstancePhase::Starting]);
 }

@@ -13,6 +13,7 @@ use super::rows::{Dirty, RowError};
 use super::{Counters, RowChange, State, Table};
 use crate::command::RunnersDigest;
 use crate::format::{self, Unreadable};
+use crate::network::{self, Directory};
 use crate::types::{Need, NodeId, Priority, RaftId, VmName};
 
 /// The rows that one node needs, as of one log entry.
@@ -27,6 +28,8 @@ pub struct Assignment {
     /// See [`State::runners_digest`].
     #[serde(default, with = "format::since_8")]
     runners_digest: RunnersDigest,
+    #[serde(default, with = "format::since_9")]
+    directory: Option<Box<Directory>>,
 }
 
 /// The reason why an assignment was rejected.
@@ -91,6 +94,7 @@ impl State {
             rows: rows.collect(),
             needs: self.needs().clone(),
             runners_digest: self.runners_digest().unwrap_or_default(),
+            directory: (self.level() >= Some(network::SINCE)).then(|| Box::new(self.network_directory(node))),
         }
     }
 }
@@ -119,12 +123,16 @@ impl Assignment {
         let mut state = State::from_rows(rows).map_err(AssignmentError::Row)?;
         state.needs.all.clone_from(&self.needs);
         state.runners_digest = self.runners_digest;
+        state.received_directory.clone_from(&self.directory);
         Ok(state)
     }
 
     /// Returns whether both assignments have the same content, ignoring the applied index.
     pub fn has_same_content(&self, other: &Self) -> bool {
-        self.rows == other.rows && self.needs == other.needs && self.runners_digest == other.runners_digest
+        self.rows == other.rows
+            && self.needs == other.needs
+            && self.runners_digest == other.runners_digest
+            && self.directory == other.directory
     }
 }
 

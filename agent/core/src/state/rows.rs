@@ -31,6 +31,8 @@ pub(super) struct Dirty {
     pub cluster: bool,
     /// Whether the set of declared runners has changed. It has no row of its own.
     pub runners: bool,
+    /// Whether the addresses or the tunnel of a host have changed.
+    pub endpoints: bool,
     pub counters: bool,
     pub consistency_check: bool,
     pub rolling_reboot: bool,
@@ -160,6 +162,7 @@ impl State {
         let mut rows = self.rows(Dirty {
             cluster: self.cluster.is_some(),
             runners: false,
+            endpoints: false,
             counters: true,
             consistency_check: self.consistency_check.is_some(),
             rolling_reboot: self.rolling_reboot.is_some(),

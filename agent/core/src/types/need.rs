@@ -5,14 +5,14 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{InvalidValue, excerpt, text_newtype};
+use super::{InvalidValue, NetworkName, excerpt, text_newtype};
 
 /// Maximum lengths of an interface name and of a path, in bytes.
 const MAX_LINK: usize = 15;
 const MAX_PATH: usize = 1024;
 
 /// A host resource that a VM requires: `bridge:br-dmz`, `link:eno1`, `file:/run/secrets/db-password`,
-/// `directory:/srv/www`, `mount:/mnt/vms` or `fence:reset`.
+/// `directory:/srv/www`, `mount:/mnt/vms`, `network:backend` or `fence:reset`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Need {
@@ -28,9 +28,15 @@ pub enum Need {
     Reset,
     /// A directory that the VMs' system user can list and enter, for a read-only share.
     Directory(String),
+    /// A private network that the host has set up.
+    Network(NetworkName),
 }
 
 impl Need {
+    pub const fn is_network(&self) -> bool {
+        matches!(self, Self::Network(_))
+    }
+
     /// Returns the mount point of the first shared storage among `needs`.
     pub fn mount_point(needs: &[Self]) -> Option<&str> {
         needs.iter().find_map(|need| if let Self::Mount(path) = need { Some(path.as_str()) } else { None })
@@ -58,6 +64,7 @@ impl FromStr for Need {
             Some(("file", path)) if is_path(path) => Ok(Self::File(path.to_owned())),
             Some(("mount", path)) if is_path(path) => Ok(Self::Mount(path.to_owned())),
             Some(("directory", path)) if is_directory(path) => Ok(Self::Directory(path.to_owned())),
+            Some(("network", name)) => name.parse().map(Self::Network),
             Some(("fence", "reset")) => Ok(Self::Reset),
             _ => Err(InvalidValue::Need { text: excerpt(text) }),
         }
@@ -72,6 +79,7 @@ impl fmt::Display for Need {
             Self::Link(name) => write!(f, "link:{name}"),
             Self::Mount(path) => write!(f, "mount:{path}"),
             Self::Directory(path) => write!(f, "directory:{path}"),
+            Self::Network(name) => write!(f, "network:{name}"),
             Self::Reset => f.write_str("fence:reset"),
         }
     }
@@ -92,6 +100,7 @@ mod tests {
             "file:/run/secrets/db",
             "mount:/mnt",
             "fence:reset",
+            "network:backend",
             "directory:/srv/my films",
         ] {
             assert_eq!(text.parse::<Need>().unwrap().to_string(), text);

@@ -62,6 +62,9 @@ fn violations() -> Vec<Violation> {
         Violation::PinnedReplication,
         Violation::Rule(RuleViolation::LongChain),
         Violation::DiskLimitsNeedQemu(Hypervisor::Firecracker),
+        Violation::OverlappingNetwork("a".to_owned()),
+        Violation::NetworkNameTaken,
+        Violation::Mtu(100),
     ]
 }
 
@@ -81,6 +84,8 @@ fn differences() -> Vec<Difference> {
         Difference::VmRemoved(parse("web")),
         Difference::VmChanged(parse("web"), vec![VmDifference::Runners]),
         Difference::Scheduling([SchedulingPolicy::default(), SchedulingPolicy { rebalance: true, ..<_>::default() }]),
+        Difference::PrivateNetwork(parse("a"), [None, None]),
+        Difference::AntiSpoofing("a".to_owned(), true),
     ]
 }
 
@@ -104,6 +109,7 @@ fn vm_differences() -> Vec<VmDifference> {
         VmDifference::MigrationSettings,
         VmDifference::PlacementRules,
         VmDifference::DiskLimits,
+        VmDifference::Router([false, true]),
     ]
 }
 

@@ -1,7 +1,7 @@
 //! Golden tests for the encoding of each feature level, which is frozen once an agent with that level is released.
 //!
 //! `golden/1.txt` was written by the first release. It has one entry of each kind and all rows of the resulting state.
-//! `golden/2.txt` to `golden/8.txt` have the same for the additions of each later level. All of them are released.
+//! `golden/2.txt` to `golden/9.txt` have the same for the additions of each later level. Those up to 8 are released.
 
 use std::collections::BTreeSet;
 
@@ -28,6 +28,7 @@ mod level7_tasks;
 mod level7_values;
 mod level7_volumes;
 mod level8;
+mod level9;
 #[cfg(feature = "next-level")]
 mod next_level;
 

@@ -32,7 +32,7 @@ use crate::api::PortStatus;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::relay::RelayLink;
 use crate::reconciler::start_order::StartOrder;
-use crate::{host_report, reconciler, usage};
+use crate::{host_report, network, reconciler, usage};
 
 /// Interval between checks of whether this host meets the needs of VMs.
 const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -82,14 +82,17 @@ pub fn start_reconciler<U: Units, F>(
     let detects_memory = config.resources.memory_mib.is_none();
     let outputs = runner_inventory::Outputs { inventory, problems: runner_problems, withheld_mib };
     tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(&units), api.clone(), outputs));
+    let (network, network_problems) =
+        network::spawn(handle.clone(), config.name().clone(), run_dir.clone(), registered.subscribe(), tasks);
     let mut sources = Sources {
+        network: network.clone(),
         held: held.clone(),
         ports,
         readable: readable.clone(),
         runners: runners.clone(),
         huge_pages: huge_pages.clone(),
     };
-    let problems = vec![liveness.problems(), missing_runners, notifier.problems()];
+    let problems = vec![liveness.problems(), missing_runners, notifier.problems(), network_problems];
     host_report::spawn(handle, &units, config, api, problems, tasks);
     tasks.spawn(usage::record(handle.clone(), config.clone()));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
@@ -117,6 +120,7 @@ pub fn start_reconciler<U: Units, F>(
             storage_ids,
             suspension: if understands >= SUSPENSION_SINCE { policy } else { SuspensionPolicy::default() },
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
+            tunnel: network.borrow().tunnel().filter(|_| understands >= blixard_core::network::SINCE),
             ..offered.clone()
         };
         if detects_memory {
@@ -180,6 +184,7 @@ fn identify_storage(own: &Handle, run_dir: &RunDir, met: &mut BTreeSet<Need>) ->
 
 /// The parts of a registration that other tasks keep up to date.
 struct Sources {
+    network: watch::Receiver<network::Facts>,
     held: watch::Receiver<HeldLease>,
     ports: watch::Receiver<PortStatus>,
     readable: watch::Receiver<Readable>,
@@ -190,7 +195,7 @@ struct Sources {
 /// Waits until this host has changed and must register again. Returns false if the node has stopped.
 async fn next_registration(
     own: &Handle,
-    Sources { held, ports, readable, runners, huge_pages }: &mut Sources,
+    Sources { network, held, ports, readable, runners, huge_pages }: &mut Sources,
     run_dir: &RunDir,
     registration: impl Fn() -> Command,
     accepted: &Command,
@@ -221,6 +226,7 @@ async fn next_registration(
         };
         let changed = tokio::select! {
             changed = held.changed() => changed,
+            changed = network.changed() => changed,
             changed = ports.changed() => changed,
             changed = readable.changed() => changed,
             changed = runners.changed() => changed,

@@ -18,6 +18,7 @@ pub mod maintenance;
 pub mod manifest_plan;
 pub mod manifests;
 pub mod migrations;
+mod networks;
 mod nodes;
 pub mod plans;
 mod problems;

@@ -1,10 +1,11 @@
-//! Checks for host settings that can silently break VM networking: the firewall, anti-spoofing rules and macvtaps.
+//! Checks for host settings that can silently break VM networking: the firewall, anti-spoofing rules, tunnels and
+//! macvtaps.
 //!
 //! Older agents do not report these facts, and get no findings.
 
 use blixard_proto::api as proto;
 
-use super::{Cluster, Host, Verdict, fault, or_ok, warning};
+use super::{Cluster, Host, Verdict, fault, ok, or_ok, warning};
 
 const START_TAPS: &str = "run `systemctl restart blixard-taps` on the host, and see `journalctl -u blixard-taps`";
 const ALLOW_BRIDGED: &str = "set services.blixard.firewall.allowBridged = true, and list the bridge in \
@@ -41,6 +42,21 @@ pub fn antispoofing(host: &Host, _: &Cluster) -> Vec<Verdict> {
         fault(found, START_TAPS)
     });
     or_ok(finding.into_iter(), "no tap lacks its anti-spoofing rules")
+}
+
+pub fn private(Host { node, .. }: &Host, _: &Cluster) -> Vec<Verdict> {
+    let networks = node.networks.iter().map(|proto::Attachment { network, addresses, .. }| match addresses.first() {
+        Some(address) => ok(format!("has the address {address} in the private network {network}")),
+        None => warning(
+            format!("has not set up the private network {network}, so it cannot run its VMs"),
+            "set services.blixard.tunnel.enable on the host, or see `blixard status`",
+        ),
+    });
+    let tunnels = node
+        .broken_tunnels
+        .iter()
+        .map(|peer| fault(format!("the tunnel to {peer} loses packets"), "see `blixard status`"));
+    or_ok(networks.chain(tunnels), "no private network is declared")
 }
 
 pub fn macvtap(host: &Host, _: &Cluster) -> Vec<Verdict> {

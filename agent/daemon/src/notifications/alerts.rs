@@ -97,6 +97,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::HostDead
         | Code::LivenessPaused
         | Code::SecretRotationReady
+        | Code::SpoofingDetected
+        | Code::TunnelFragments
         | Code::VolumeSizeMismatch => Class::Ignored,
         Code::FailoverWithoutHost
         | Code::FailoverFrozen
@@ -161,6 +163,10 @@ fn class(code: ProblemCode) -> Class {
         | Code::SharedStorageMismatch
         | Code::ShareUnavailable
         | Code::AddressConflict
+        | Code::HostAddressClaimed
+        | Code::AntiSpoofingFailed
+        | Code::NetworkUnavailable
+        | Code::TunnelBroken
         | Code::BackupOverdue
         | Code::BackupFailed
         | Code::BackupDamaged

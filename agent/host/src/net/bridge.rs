@@ -2,20 +2,26 @@
 //!
 //! A bridge is recreated when its unit restarts, for example during a NixOS switch, which leaves its taps detached.
 //! This service receives link events from the kernel and reattaches the taps. It has its own unit, so it depends
-//! neither on the agent nor on the bridge's creator. It also publishes mDNS names, sends gratuitous ARP, keeps the
-//! taps' MTUs equal to their bridges', and installs the anti-spoofing rules, restoring them after a firewall reload.
+//! neither on the agent nor on the bridge's creator. It also sets up private networks, publishes mDNS names, sends
+//! gratuitous ARP, keeps the taps' MTUs equal to their bridges', and installs the anti-spoofing rules, restoring them
+//! after a firewall reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
+use blixard_core::network::Directory;
 use blixard_core::types::InstanceId;
 use blixard_core::unit::VmUnit;
+use blixard_sys::{boot_time, error_chain};
 use sd_notify::NotifyState;
 
-use super::antispoof::AntispoofRules;
+use super::antispoof::Filter;
+use super::exchange::{self, Status};
 use super::garp::GarpAnnouncer;
 use super::mdns::MdnsResponder;
+use super::port::{self, Port};
+use super::private::PrivateNetworks;
 use super::tap::Taps;
 use crate::fence::is_suspended;
 use crate::files::names_in;
@@ -30,8 +36,21 @@ mod mtu;
 use events::Events;
 use mtu::{AttachedTaps, MtuSync};
 
+/// nftables quotes every rule that it rejects.
+const MAX_ERROR_CHARS: usize = 500;
+
 /// The instances that are disconnected from the network, each with a short reason.
 pub type TapFaults = BTreeMap<InstanceId, String>;
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Publish VM names over mDNS on this host's bridges
+    #[arg(long)]
+    names: bool,
+    /// Take part in private networks, with the tunnel on this UDP port
+    #[arg(long, value_name = "PORT")]
+    tunnel_port: Option<u16>,
+}
 
 /// A fatal error of the taps service.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +61,10 @@ pub enum TapServiceError {
     List { path: String, source: io::Error },
     #[error("cannot report disconnected VMs to the agent")]
     WriteFaults(#[source] FileError),
+    #[error("cannot read the networks that the agent has published")]
+    Directory(#[source] FileError),
+    #[error("cannot create the key of this host's tunnel")]
+    Key(#[source] io::Error),
     #[error("cannot notify systemd that the tap service is ready")]
     Notify(#[source] io::Error),
     #[error("cannot start the mDNS responder for VM names")]
@@ -57,59 +80,119 @@ pub fn is_bridge(name: &str) -> bool {
 ///
 /// # Errors
 /// Netlink, the run directory or systemd is unavailable, or mDNS cannot start. systemd then restarts the unit.
-pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
+pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
     let events = Events::subscribe(run_dir).map_err(TapServiceError::Events)?;
     if let Err(error) = firewall::serve(run_dir) {
         eprintln!("blixard gate: cannot serve the firewall rules for `blixard doctor`: {error}");
     }
-    let mut mdns = if enable_mdns { Some(MdnsResponder::new().map_err(TapServiceError::Mdns)?) } else { None };
-    let mut reported = None;
-    let mut antispoof = AntispoofRules::default();
-    let mut announcer = GarpAnnouncer::default();
-    let mut mtus = MtuSync::default();
+    let mut service = Service {
+        run_dir,
+        filter: Filter::new(Status::read(run_dir).attempts),
+        private: PrivateNetworks::new(run_dir, options.tunnel_port).map_err(TapServiceError::Key)?,
+        mtus: MtuSync::default(),
+        announcer: GarpAnnouncer::default(),
+        mdns: options.names.then(MdnsResponder::new).transpose().map_err(TapServiceError::Mdns)?,
+        reported: None,
+        errors: Errors::default(),
+    };
     loop {
-        let (faults, mut units, attached) = attach_all(run_dir)?;
-        if let Err(error) = mtus.sync(&attached) {
-            eprintln!(
-                "blixard gate: cannot synchronize MTUs, so large packets may be lost: {}",
-                blixard_sys::error_chain(&error)
-            );
+        service.sync()?;
+        if events.wait(exchange::POLL_INTERVAL).map_err(TapServiceError::Events)? {
+            service.filter.table.verify();
+            service.private.table.verify();
         }
-        if let Err(error) = host_addresses::publish(run_dir) {
-            eprintln!("blixard gate: cannot publish the host's addresses: {}", blixard_sys::error_chain(&error));
+    }
+}
+
+struct Service<'a> {
+    run_dir: &'a RunDir,
+    filter: Filter,
+    private: PrivateNetworks,
+    mtus: MtuSync,
+    announcer: GarpAnnouncer,
+    mdns: Option<MdnsResponder>,
+    reported: Option<TapFaults>,
+    errors: Errors,
+}
+
+/// The last result of each step. A step that keeps failing is repeated in every pass, but logged only once.
+#[derive(Default)]
+struct Errors(BTreeMap<&'static str, Result<(), String>>);
+
+impl Errors {
+    fn record(
+        &mut self,
+        step: &'static str,
+        result: Result<(), impl std::error::Error + 'static>,
+    ) -> Result<(), String> {
+        let result = result.map_err(|error| error_chain(&error).chars().take(MAX_ERROR_CHARS).collect());
+        if self.0.insert(step, result.clone()).as_ref() != Some(&result)
+            && let Err(error) = &result
+        {
+            eprintln!("blixard gate: cannot {step}: {error}");
         }
-        if let Err(error) = antispoof.sync(&units) {
-            eprintln!(
-                "blixard gate: cannot apply the anti-spoofing rules, so VMs can use each other's addresses: {error}"
-            );
-        }
+        result
+    }
+}
+
+impl Service<'_> {
+    fn sync(&mut self) -> Result<(), TapServiceError> {
+        let run_dir = self.run_dir;
+        let vms = installed(run_dir)?;
+        let mut ports: Vec<_> = vms.iter().flat_map(|vm| port::of(&vm.unit)).collect();
+        self.apply(exchange::directory(run_dir).map_err(TapServiceError::Directory)?, &ports);
+        let (faults, attached) = attach_all(&vms);
+        _ = self.errors.record("synchronize MTUs, so large packets may be lost", self.mtus.sync(&attached));
+        _ = self.errors.record("publish the host's addresses", host_addresses::publish(run_dir));
         // A guest that is on hold or suspended may be running on another host. After a resume, the agent sets the
-        // guest's clock and removes a file in the run directory, which wakes this loop.
-        units.retain(|unit| held_for(run_dir, &unit.instance).is_none() && !is_suspended(&unit.instance));
-        if let Err(error) = announcer.sync(&units) {
-            eprintln!(
-                "blixard gate: cannot announce VM addresses, so peers may use stale entries for a few minutes: {error}"
-            );
+        // guest's clock and removes a file in the run directory, which wakes the service.
+        let runs_here = |unit: &VmUnit| held_for(run_dir, &unit.instance).is_none() && !is_suspended(&unit.instance);
+        ports.retain(|port| runs_here(port.unit));
+        _ = self.errors.record("announce VM addresses, so peers may use stale entries", self.announcer.sync(&ports));
+        if let Some(mdns) = &mut self.mdns {
+            let units: Vec<_> = vms.into_iter().map(|vm| vm.unit).filter(runs_here).collect();
+            _ = self.errors.record("publish VM names over mDNS, so some may not resolve", mdns.sync(&units));
         }
-        if let Some(Err(error)) = mdns.as_mut().map(|mdns| mdns.sync(&units)) {
-            eprintln!("blixard gate: cannot publish VM names over mDNS, so some may not resolve: {error}");
+        self.report(faults)
+    }
+
+    /// Installs the rules and the private networks, and publishes the result.
+    fn apply(&mut self, mut directory: Directory, ports: &[Port<'_>]) {
+        let refused = self.private.refuse(&mut directory);
+        let filtered = self.errors.record("apply the anti-spoofing rules", self.filter.sync(&directory, ports));
+        let created = self.errors.record("set up the private networks", self.private.sync(&directory, ports));
+        // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.
+        if filtered.is_err() && ports.iter().any(|port| super::link::index(&port.tap).is_none()) {
+            return;
         }
-        if reported.as_ref() != Some(&faults) {
-            run_dir::write(&run_dir.taps(), &faults).map_err(TapServiceError::WriteFaults)?;
+        let networks = directory.networks.into_keys().map(|name| (name, filtered.clone().and(created.clone())));
+        let status = Status {
+            updated_at: boot_time::now(),
+            endpoint: self.private.endpoint(),
+            networks: networks.chain(refused.into_iter().map(|(name, why)| (name, Err(why)))).collect(),
+            filtered_taps: ports.iter().filter(|_| filtered.is_ok()).map(|port| port.index).collect(),
+            filter_error: filtered.err().filter(|_| !ports.is_empty()),
+            attempts: self.filter.attempts.clone(),
+        };
+        _ = self
+            .errors
+            .record("publish the state of the networks", run_dir::write(&self.run_dir.network_status(), &status));
+    }
+
+    fn report(&mut self, faults: TapFaults) -> Result<(), TapServiceError> {
+        if self.reported.as_ref() != Some(&faults) {
+            run_dir::write(&self.run_dir.taps(), &faults).map_err(TapServiceError::WriteFaults)?;
             // The agent watches unit states, and rereads the file when this unit's state changes.
-            let states = if reported.is_some() { &[NotifyState::Reloading][..] } else { &[] };
+            let states = if self.reported.is_some() { &[NotifyState::Reloading][..] } else { &[] };
             sd_notify::notify(states)
                 .and_then(|()| sd_notify::notify(&[NotifyState::Ready]))
                 .map_err(TapServiceError::Notify)?;
             for (instance, why) in &faults {
                 eprintln!("blixard gate: {instance} is disconnected from the network: {why}");
             }
-            reported = Some(faults);
+            self.reported = Some(faults);
         }
-        if events.wait().map_err(TapServiceError::Events)? && antispoof.is_modified() {
-            eprintln!("blixard gate: the anti-spoofing rules were changed or removed; restoring them");
-            antispoof = AntispoofRules::default();
-        }
+        Ok(())
     }
 }
 
@@ -128,12 +211,11 @@ pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<InstalledVm>, TapService
     Ok(ids.iter().filter_map(|id| run_dir::read(&run_dir.vm(id)).ok()?).collect())
 }
 
-/// Reattaches the detached taps of running VMs. Returns the faults, and the units and attached taps of all VMs.
-fn attach_all(run_dir: &RunDir) -> Result<(TapFaults, Vec<VmUnit>, AttachedTaps), TapServiceError> {
+/// Reattaches the detached taps of running VMs. Returns the faults, and the attached taps of all VMs.
+fn attach_all(vms: &[InstalledVm]) -> (TapFaults, AttachedTaps) {
     let mut faults = TapFaults::new();
-    let mut units = Vec::new();
     let mut attached = AttachedTaps::new();
-    for InstalledVm { unit, bridge, .. } in installed(run_dir)? {
+    for InstalledVm { unit, bridge, .. } in vms {
         let result = Taps::from_runner(&Runner::of(&unit.runner)).and_then(|taps| {
             let result = taps.reattach(bridge.as_deref());
             for (tap, bridge) in taps.attached(bridge.as_deref()) {
@@ -142,9 +224,8 @@ fn attach_all(run_dir: &RunDir) -> Result<(TapFaults, Vec<VmUnit>, AttachedTaps)
             result
         });
         if let Err(error) = result {
-            faults.insert(unit.instance.clone(), blixard_sys::error_chain(&error));
+            faults.insert(unit.instance.clone(), error_chain(&error));
         }
-        units.push(unit);
     }
-    Ok((faults, units, attached))
+    (faults, attached)
 }

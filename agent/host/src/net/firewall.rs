@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use blixard_sys::ignore_missing;
 
-use super::antispoof;
 use super::bridge::installed;
+use super::{nft, port};
 use crate::run_dir::RunDir;
 
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub fn ruleset(run_dir: &RunDir) -> io::Result<String> {
 
 /// Returns the taps on this host that need anti-spoofing rules.
 pub fn antispoof_taps(run_dir: &RunDir) -> Vec<String> {
-    installed(run_dir).unwrap_or_default().iter().flat_map(|vm| antispoof::tap_names(&vm.unit)).collect()
+    installed(run_dir).unwrap_or_default().iter().flat_map(|vm| port::of(&vm.unit)).map(|port| port.tap).collect()
 }
 
 /// Serves the ruleset from a separate thread, so that a large listing does not delay tap reconciliation.
@@ -52,7 +52,7 @@ pub(super) fn serve(run_dir: &RunDir) -> io::Result<()> {
 
 fn respond(stream: &UnixStream) -> io::Result<()> {
     stream.set_write_timeout(Some(SOCKET_TIMEOUT))?;
-    let listing = antispoof::list(&["ruleset"]).map_err(|error| error.to_string());
+    let listing = nft::list(&["ruleset"]).map_err(|error| error.to_string());
     io::Write::write_all(&mut &*stream, &serde_json::to_vec(&listing)?)
 }
 

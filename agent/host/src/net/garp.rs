@@ -6,16 +6,20 @@
 #![allow(unsafe_code, reason = "rustix has no address type for packet sockets")]
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::{fs, io};
+use std::process::Command;
 
-use blixard_core::unit::{VmUnit, ips_in};
+use blixard_sys::program::run_tool;
 use rustix::io::Errno;
 use rustix::net::addr::{SocketAddrArg, SocketAddrLen, SocketAddrOpaque};
 use rustix::net::{AddressFamily, SendFlags, SocketType, sendto, socket};
 
-use crate::runner::{Interface, Runner};
+use super::link;
+use super::port::Port;
 
+/// `BR_STATE_FORWARDING`. A bridge accepts no entry for a tap that its hypervisor has not opened yet.
+const FORWARDING: u8 = 3;
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The `EtherType` and header of an ARP request for the MAC address (6 bytes) of an IPv4 address (4 bytes).
 const ARP_REQUEST_HEADER: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4, 0, 1];
@@ -41,42 +45,31 @@ impl GarpAnnouncer {
     ///
     /// # Errors
     /// The first address that cannot be announced.
-    pub fn sync(&mut self, vms: &[VmUnit]) -> io::Result<()> {
-        let current: BTreeSet<VmAddress> = vms.iter().flat_map(vm_addresses).collect();
-        self.0.retain(|known| current.contains(known));
-        for new in current {
-            if self.0.contains(&new) {
-                continue;
-            }
-            match announce(&new) {
-                // Retried when the bridge comes up, which causes a link event.
-                Err(Errno::NETDOWN) => {}
-                announced => {
-                    announced?;
-                    self.0.insert(new);
-                }
+    pub fn sync(&mut self, ports: &[Port<'_>]) -> io::Result<()> {
+        let current: Vec<_> = ports.iter().filter_map(|port| Some((vm_address(port)?, port))).collect();
+        self.0.retain(|known| current.iter().any(|(address, _)| address == known));
+        for (address, port) in current {
+            if !self.0.contains(&address) {
+                announce(&address)?;
+                // A bridge does not learn from the frames that its host sends.
+                let entry = ["dev", &port.tap, "master", "dynamic"];
+                run_tool(Command::new("bridge").args(["fdb", "replace"]).args(&port.mac).args(entry), "")?;
+                self.0.insert(address);
             }
         }
         Ok(())
     }
 }
 
-/// Returns the IPv4 addresses that the cluster has assigned to a VM.
-fn vm_addresses(unit: &VmUnit) -> Vec<VmAddress> {
-    let Some(addresses) = &unit.addresses else { return Vec::new() };
-    let interfaces = Runner::of(&unit.runner).addressed_interfaces();
-    let of_interface = |(Interface { mac, tap }, own): (Interface, &String)| {
-        let number = |of: &str| fs::read_to_string(format!("/sys/class/net/{tap}/{of}")).ok()?.trim().parse().ok();
-        let mac = parse_mac(&mac)?;
-        let tap = number("ifindex")?;
-        let bridge = number("master/ifindex")?;
-        let ips = ips_in(own).filter_map(|ip| match ip {
-            IpAddr::V4(ip) => Some(VmAddress { ip, mac, tap_index: tap, bridge_index: bridge }),
-            IpAddr::V6(_) => None,
-        });
-        Some(ips.collect::<Vec<_>>())
+/// Returns the IPv4 address that the cluster has assigned to an interface, once its bridge forwards to it.
+fn vm_address(port: &Port<'_>) -> Option<VmAddress> {
+    let address = VmAddress {
+        ip: port.ips.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })?,
+        mac: parse_mac(port.mac.as_ref()?)?,
+        tap_index: port.index,
+        bridge_index: link::attribute(&port.tap, "master/ifindex")?,
     };
-    interfaces.into_iter().zip(&addresses.own).filter_map(of_interface).flatten().collect()
+    (link::attribute(&port.tap, "brport/state") == Some(FORWARDING)).then_some(address)
 }
 
 fn parse_mac(mac: &str) -> Option<[u8; 6]> {

@@ -11,7 +11,7 @@ use blixard_core::types::InstanceId;
 use blixard_core::unit::VmUnit;
 use mdns_sd::{Error, IfKind, IfPredicate, ServiceDaemon, ServiceInfo};
 
-use super::bridge;
+use super::{bridge, private};
 
 /// The service type to register. Host names are published as part of a service.
 const SERVICE: &str = "_blixard._tcp.local.";
@@ -30,7 +30,7 @@ impl MdnsResponder {
     pub fn new() -> Result<Self, Error> {
         let daemon = ServiceDaemon::new()?;
         daemon.disable_interface(IfKind::All)?;
-        let is_bridge = IfPredicate::new(|link| bridge::is_bridge(&link.name));
+        let is_bridge = IfPredicate::new(|link| bridge::is_bridge(&link.name) && !private::is_own(&link.name));
         daemon.enable_interface(IfKind::Predicate(is_bridge))?;
         Ok(Self { daemon, published: BTreeMap::new() })
     }

@@ -41,7 +41,7 @@ impl<'a> Ruleset<'a> {
     /// Returns whether the tap has anti-spoofing rules.
     pub fn has_antispoof_rules(&self, tap: &str) -> bool {
         let mut chains = self.0.iter().filter(|table| table.name == "netdev blixard").flat_map(|table| &table.chains);
-        chains.any(|chain| chain.has(&["hook", tap]) && chain.has(&["drop"]))
+        chains.any(|chain| chain.has(&["hook", tap]) && (chain.has(&["drop"]) || chain.has(&["jump"])))
     }
 
     /// Returns the tables that drop forwarded packets by default and have no exemption for the bridge.

@@ -15,9 +15,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
 
+use blixard_core::manifest::networks::DEFAULT_LAN;
 use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketType};
 
+use super::link;
 use crate::runner::{Runner, UnreadableFile};
 
 /// Maximum length of an interface name (`IFNAMSIZ` without the terminating NUL).
@@ -37,7 +39,7 @@ const SIOCSIFMTU: Opcode = 0x8922;
 const SIOCSIFHWADDR: Opcode = 0x8924;
 const SIOCBRADDIF: Opcode = 0x89a2;
 
-const IFF_UP: u16 = 0x1;
+pub(super) const IFF_UP: u16 = 0x1;
 const IFF_TAP: u16 = 0x2;
 const IFF_MULTI_QUEUE: u16 = 0x100;
 const IFF_NO_PI: u16 = 0x1000;
@@ -112,7 +114,7 @@ impl Taps {
     }
 
     /// Returns the bridge of a tap, falling back to `default_bridge`.
-    fn bridge<'a>(&'a self, tap: &str, default_bridge: Option<&'a str>) -> Option<&'a str> {
+    pub fn bridge<'a>(&'a self, tap: &str, default_bridge: Option<&'a str>) -> Option<&'a str> {
         self.bridges.get(tap).map(String::as_str).or(default_bridge).filter(|bridge| *bridge != NO_BRIDGE)
     }
 
@@ -125,6 +127,11 @@ impl Taps {
 
     pub fn uses_default_bridge(&self) -> bool {
         self.names.iter().any(|name| !self.bridges.contains_key(name))
+    }
+
+    /// Returns the name that the manifest has for the LAN of a tap.
+    pub fn lan(&self, tap: &str) -> &str {
+        self.bridges.get(tap).map_or(DEFAULT_LAN, String::as_str)
     }
 
     pub fn names(&self) -> &[String] {
@@ -180,11 +187,8 @@ impl Taps {
     /// The first tap that cannot be attached.
     pub fn reattach(&self, bridge: Option<&str>) -> Result<(), TapError> {
         // Skip taps that are down (the launcher is still configuring them) or that an operator attached elsewhere.
-        let is_detached = |name: &&String| {
-            let dir = Path::new(SYS_CLASS_NET).join(name);
-            let flags = fs::read_to_string(dir.join("flags")).unwrap_or_default();
-            parse_hex(&flags) & IFF_UP != 0 && !dir.join("master").exists()
-        };
+        let is_detached =
+            |name: &&String| link::is_up(name) && !Path::new(SYS_CLASS_NET).join(name).join("master").exists();
         let attached = self.names.iter().filter(is_detached).map(|name| {
             let Some(bridge) = self.bridge(name, bridge) else { return Ok(()) };
             let socket =
@@ -232,7 +236,7 @@ fn tun_flags(link: &Path) -> u16 {
     parse_hex(&fs::read_to_string(link.join("tun_flags")).unwrap_or_default())
 }
 
-fn parse_hex(flags: &str) -> u16 {
+pub(super) fn parse_hex(flags: &str) -> u16 {
     flags.trim().strip_prefix("0x").and_then(|digits| u16::from_str_radix(digits, 16).ok()).unwrap_or(0)
 }
 
@@ -267,7 +271,7 @@ fn set_mac_address(socket: &OwnedFd, name: &str) -> io::Result<()> {
 
 /// Returns the MTU of a link, or `None` if the link does not exist.
 pub fn mtu(link: &str) -> Option<u32> {
-    fs::read_to_string(Path::new(SYS_CLASS_NET).join(link).join("mtu")).ok()?.trim().parse().ok()
+    link::attribute(link, "mtu")
 }
 
 /// Sets the MTU of a tap, to at most [`MAX_MTU`].

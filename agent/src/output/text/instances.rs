@@ -69,6 +69,9 @@ pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], style: Style) 
         field("failover", &instance.failover);
         field("priority", &instance.priority.to_string());
         field("addresses", &instance.all_addresses().join(" "));
+        for proto::Attachment { network, addresses, dns_name } in &instance.networks {
+            field("network", format!("{network}: {} {dns_name}", addresses.join(" ")).trim_end());
+        }
         field("disk limits", &disk_limits(instance));
         if !instance.volumes_host.is_empty() {
             field("volumes", &format!("on {}", instance.volumes_host));

@@ -4,7 +4,7 @@ use super::unfit::{
     Demand, Report, Request, UnfitReason, check_capacity, check_constraints, check_host, unschedulable_reason,
 };
 use crate::manifest::VmSpec;
-use crate::state::{Placement, State};
+use crate::state::{Instance, Placement, State};
 use crate::types::{Failover, InstanceId, NodeId, Resources};
 
 /// The least disruptive change that brings a placement in line with a new declaration.
@@ -169,7 +169,11 @@ impl Capacity {
         report: Report<'_>,
     ) -> Result<(), UnfitReason> {
         let Some(member) = state.nodes().get(&node) else { return report(UnfitReason::NotRegistered) };
-        check_host(state, node, member, request.demand(), report)?;
+        check_host(state, node, member, request.demand(), &mut |reason| match reason {
+            // The instance still reaches the outside, and the other VMs there.
+            UnfitReason::CutOff(_) if has_only_usable_volumes(state, id, node) => Ok(()),
+            reason => report(reason),
+        })?;
         let request = request.resources;
         let Some((info, room)) = member.info.as_ref().zip(self.room(node)) else { return Ok(()) };
         // An instance that is down already may as well try.
@@ -201,4 +205,11 @@ impl Capacity {
         let info = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
         check_capacity(info, request.cpus, request, self.available(node), &mut Err)
     }
+}
+
+/// Returns whether `node` has the volumes of an instance, or the copy that replaces those of an unreachable host.
+fn has_only_usable_volumes(state: &State, id: &InstanceId, node: NodeId) -> bool {
+    let Some(primary) = state.instances().get(id).and_then(Instance::volumes_on) else { return false };
+    primary == node
+        || (!state.is_alive(primary) && state.failover_standby(id).is_some_and(|standby| standby.node == node))
 }

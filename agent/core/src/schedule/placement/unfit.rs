@@ -50,6 +50,8 @@ pub enum UnfitReason {
         needs: String,
     },
     Lacks(Need),
+    /// The node's tunnel does not reach this host.
+    CutOff(NodeName),
     /// The node lacks the instance's runner, and has failed to fetch it.
     NoRunner(StorePath),
     /// The runner has a tap on the node's default bridge, which does not exist.
@@ -199,6 +201,12 @@ pub(crate) fn check_host(
         Demand::OfInstance(requirements) => requirements,
     };
     check_constraints(node, constraints, report)?;
+    if constraints.host.is_none()
+        && constraints.needs.iter().any(Need::is_network)
+        && let Some(peer) = state.cut_off_from(id)
+    {
+        report(UnfitReason::CutOff(state.nodes()[&peer].name.clone()))?;
+    }
     if let Some(runner) = scarce_runner.as_ref().filter(|runner| state.hosts_without(runner).contains(&id)) {
         let lacks_bridge = info.runners.as_ref().is_some_and(|inventory| inventory.lacks_bridge(runner));
         report(if lacks_bridge { UnfitReason::NoDefaultBridge } else { UnfitReason::NoRunner(runner.clone()) })?;

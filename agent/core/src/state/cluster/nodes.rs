@@ -53,6 +53,7 @@ impl State {
                 moves_volumes: false,
                 live_mode: LiveMode::Auto,
                 last_suspension: None,
+                slot: None,
             },
         );
         self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });
@@ -75,6 +76,11 @@ impl State {
         self.check_level(&member.name, supported_level)?;
         let member = self.nodes.get_mut(&node).expect("the node was looked up above");
         let role = member.token_role.unwrap_or(role);
+        self.dirty.endpoints |= member.address != *address
+            || member
+                .info
+                .as_ref()
+                .is_none_or(|known| known.addresses != info.addresses || known.tunnel != info.tunnel);
         if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);
             member.supported_level = supported_level;
@@ -89,6 +95,7 @@ impl State {
             self.dirty.node_infos.insert(node);
             self.record_storage_of_node(node);
         }
+        self.assign_slot(node);
         self.set_node_alive(node, true, at)
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::manifest::{Networks, VmSpec};
 use crate::refusal::Refusal;
 use crate::state::{Instance, State};
-use crate::types::{InstanceId, Level, NodeId};
+use crate::types::{AddressRange, InstanceId, Level, NodeId};
 use crate::unit::{UnitAddresses, VmUnit};
 
 /// The addresses of an instance in a network: at most one for IPv4 and one for IPv6.
@@ -30,7 +30,7 @@ pub enum Reservation {
 /// The addresses that no VM may have, even if a range contains them.
 pub struct ReservedAddresses<'a> {
     networks: &'a Networks,
-    hosts: BTreeMap<IpAddr, NodeId>,
+    pub(in crate::state) hosts: BTreeMap<IpAddr, NodeId>,
 }
 
 impl ReservedAddresses<'_> {
@@ -62,16 +62,22 @@ impl State {
         self.level() >= Some(Level(7))
     }
 
-    /// Returns the networks in which the cluster assigns addresses.
+    /// Returns the LANs in which the cluster assigns addresses.
     pub fn networks(&self) -> &Networks {
         const NONE: &Networks = &Networks::new();
         self.manifest_outline().map_or(NONE, |manifest| &manifest.networks)
     }
 
+    /// Returns the ranges of a LAN or a private network.
+    pub fn ranges(&self, network: &str) -> impl Iterator<Item = AddressRange> {
+        self.manifest_outline().map(|manifest| manifest.ranges(network)).into_iter().flatten()
+    }
+
     /// Returns the addresses that an instance would get if placed with `spec`: its previous ones, or the first free.
     ///
     /// An instance updated in place keeps its addresses even if a range has changed, because the guest would not see
-    /// new ones until it restarts.
+    /// new ones until it restarts. The old subnet of a private network does not work any more, so a new runner
+    /// gets a new address there.
     ///
     /// # Errors
     /// Returns the name of a network that has no free address.
@@ -81,7 +87,11 @@ impl State {
         }
         let instance = self.instances.get(id);
         let known = instance.map_or(&[][..], Instance::addresses);
-        let stays = instance.is_some_and(|instance| instance.placement.is_some());
+        let placement = instance.and_then(|instance| instance.placement.as_ref());
+        let is_renumbered = placement
+            .is_some_and(|placed| spec.runners.get(usize::from(id.replica)) != Some(&placed.unit.runner))
+            && known.iter().any(|assigned| self.is_outside_subnet(assigned));
+        let stays = placement.is_some() && !is_renumbered;
         if stays && known.iter().map(|assigned| &assigned.network).eq(&spec.addresses) {
             return Ok(known.to_vec());
         }
@@ -92,7 +102,7 @@ impl State {
         for network in &spec.addresses {
             let before = known.iter().position(|assigned| assigned.network == *network).map(|at| known.remove(at).ips);
             let mut ips = Vec::new();
-            for range in self.networks().get(network).into_iter().flatten() {
+            for range in self.ranges(network) {
                 let is_reserved = |ip: &IpAddr| reserved.as_ref().is_some_and(|all| all.reason(network, ip).is_some());
                 let free = |ip: &IpAddr| range.contains(ip) && !taken.contains(ip) && !is_reserved(ip);
                 let same = before.iter().flatten().copied().find(free);
@@ -103,6 +113,12 @@ impl State {
             assigned.push(AssignedAddresses { network: network.clone(), ips });
         }
         Ok(assigned)
+    }
+
+    /// Returns whether these are addresses of a private network whose subnet has changed since.
+    pub fn is_outside_subnet(&self, assigned: &AssignedAddresses) -> bool {
+        let network = self.private_networks().get(assigned.network.as_str());
+        network.is_some_and(|network| !assigned.ips.iter().any(|ip| network.subnet.instances().contains(ip)))
     }
 
     fn ips_of_others(&self, id: &InstanceId) -> BTreeSet<IpAddr> {
@@ -126,12 +142,15 @@ impl State {
     fn unit_addresses(&self, assigned: &[AssignedAddresses]) -> Option<Box<UnitAddresses>> {
         let guarded: Vec<_> = self.networks().values().flatten().copied().collect();
         let text = |assigned: &AssignedAddresses| {
-            let ranges = self.networks().get(&assigned.network).into_iter().flatten();
-            let of_family = |ip: &IpAddr| ranges.clone().find(|range| range.first.is_ipv4() == ip.is_ipv4());
+            let of_family =
+                |ip: &IpAddr| self.ranges(&assigned.network).find(|range| range.first.is_ipv4() == ip.is_ipv4());
             let with_prefix = |ip: &IpAddr| Some(format!("{ip}/{}", of_family(ip)?.prefix));
             assigned.ips.iter().filter_map(with_prefix).collect::<Vec<_>>().join(" ")
         };
-        (!guarded.is_empty()).then(|| Box::new(UnitAddresses { own: assigned.iter().map(text).collect(), guarded }))
+        let is_private =
+            assigned.iter().any(|assigned| self.private_networks().contains_key(assigned.network.as_str()));
+        (is_private || !guarded.is_empty())
+            .then(|| Box::new(UnitAddresses { own: assigned.iter().map(text).collect(), guarded }))
     }
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{ManifestOrigin, ManifestReply, Reply};
 use crate::format::{self, VALUES_SINCE};
-use crate::manifest::{AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, nodes};
+use crate::manifest::{AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, networks, nodes};
 use crate::refusal::Refusal;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
 use crate::types::{Hash, NodeId, Timestamp, VmName};
@@ -274,6 +274,7 @@ impl State {
     pub fn settings_diff(&self, manifest: &Manifest) -> Vec<Difference> {
         let mut lines = self.settings().differences(&manifest.cluster);
         lines.extend(nodes::differences(self.declared_nodes(), &manifest.nodes));
+        lines.extend(networks::differences(self.manifest_outline().unwrap_or(&Manifest::default()), manifest));
         lines
     }
 

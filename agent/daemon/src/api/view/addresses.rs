@@ -4,12 +4,36 @@ use std::net::IpAddr;
 
 use blixard_core::state::{Instance, Reservation, ReservedAddresses, State};
 use blixard_core::types::InstanceId;
-use blixard_proto::api::Problem;
+use blixard_proto::api::{Attachment, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 /// Returns the addresses that the cluster has assigned to an instance, in the order of its interfaces.
 pub fn of(instance: &Instance) -> impl Iterator<Item = IpAddr> {
     instance.addresses().iter().flat_map(|given| &given.ips).copied()
+}
+
+pub fn networks(state: &State, id: &InstanceId, instance: &Instance) -> Vec<Attachment> {
+    let attachments = instance.addresses().iter().map(|given| {
+        let private = state.private_networks().get_key_value(given.network.as_str());
+        Attachment {
+            network: given.network.clone(),
+            addresses: given.ips.iter().map(ToString::to_string).collect(),
+            dns_name: private.map(|(name, _)| format!("{id}.{}", name.domain())).unwrap_or_default(),
+        }
+    });
+    attachments.collect()
+}
+
+/// Returns a problem if a guest runs with an address from the former subnet of a private network.
+pub fn outdated(state: &State, id: &InstanceId, instance: &Instance) -> Option<Problem> {
+    let given =
+        instance.addresses().iter().find(|given| instance.placement.is_some() && state.is_outside_subnet(given))?;
+    Some(Problem::new(
+        ProblemCode::InstanceDisconnected,
+        Subject::Instance(&id.to_string()),
+        format!("{id} is disconnected from the private network {}, whose subnet has changed", given.network),
+        format!("run `blixard vm restart {id}` to assign a new address"),
+    ))
 }
 
 /// Returns a problem for each reserved address that a placed instance has.

@@ -59,6 +59,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(storage_problem(state, id, inner));
         page.problems.extend(share_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
+        page.problems.extend(addresses::outdated(state, id, inner));
         explain_start(state, id, &mut shown);
         page.instances.push(shown);
         if !has_budget(page.instances.len()) {
@@ -162,6 +163,7 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         addresses: addresses::of(inner).map(|ip| ip.to_string()).collect(),
         // These two come from the report of the instance's host.
         guest_addresses: Vec::new(),
+        networks: addresses::networks(state, id, inner),
         has_display: false,
         vcpus: request.cpus,
         memory_mib: request.memory_mib,

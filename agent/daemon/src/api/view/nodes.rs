@@ -6,7 +6,7 @@ use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{Label as _, MemberRole};
 
-use super::{amount, count, failover};
+use super::{amount, count, failover, networks};
 
 pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) -> proto::Node {
     let role = match member.raft {
@@ -46,5 +46,7 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
         lease: failover::lease(member).to_string(),
         epoch: member.lease.epoch.0,
         out_of_sync: state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id)),
+        networks: networks::of_host(state, id),
+        broken_tunnels: networks::broken_tunnels(state, id),
     }
 }

@@ -31,6 +31,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(rotating(state));
     problems.extend(absent(state));
     problems.extend(foreign_storage(state));
+    problems.extend(super::networks::problems(state));
     problems.extend(secret::problems(state));
     problems.extend(maintenance::halted_reboots(state));
     problems.extend(volumes::late_backups(state, server::now()));

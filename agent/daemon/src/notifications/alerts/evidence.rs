@@ -25,9 +25,9 @@ const FAMILIES: [&[Code]; 7] = [
     ],
 ];
 
-/// The codes whose subject can change without any recovery. A failing target is a problem of the current leader, and a
-/// host names only some of its missing runners.
-const CHANGING_SUBJECTS: [Code; 2] = [Code::NotificationFailed, Code::RunnerMissing];
+/// The codes whose subject can change without any recovery. A failing target is a problem of the current leader, a
+/// host names only some of its missing runners, and a tunnel has two ends.
+const CHANGING_SUBJECTS: [Code; 3] = [Code::NotificationFailed, Code::RunnerMissing, Code::TunnelBroken];
 
 impl Situation<'_> {
     /// Returns whether a problem that the status lacks may still exist.
@@ -51,6 +51,10 @@ impl Situation<'_> {
             return self.hosts.values().any(|host| !host.alive)
                 || self.instances.values().any(|instance| instance.state() == Some(InstanceState::Pending))
                 || self.status.survival.as_ref().is_some_and(|survival| !survival.unknown.is_empty());
+        }
+        // The path to a host that is down, or has just started, has not been probed.
+        if key.is(Code::TunnelBroken) {
+            return self.hosts.values().any(|host| self.lacks_report(&host.name));
         }
         match self.instance(key) {
             Some(instance) => {

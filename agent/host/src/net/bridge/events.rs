@@ -1,6 +1,8 @@
-//! The kernel events that wake the taps service: changes of links, addresses, nftables rules and VMs' files.
+//! The kernel events that wake the taps service: changes of links, addresses, nftables rules, VMs' files and the
+//! directory.
 
 use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -15,10 +17,8 @@ use crate::run_dir::RunDir;
 const LINKS_AND_ADDRESSES: u32 = 0x1 | 0x10 | 0x100;
 /// The bit of `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`.
 const NFTABLES: u32 = 1 << (7 - 1);
-/// The family of the anti-spoofing table.
-const NFPROTO_NETDEV: u8 = 5;
-/// The size of `struct nlmsghdr`. In an nftables message, the next byte is the table's family.
-const HEADER_BYTES: usize = 16;
+/// Every message about a table or its contents has the table's name.
+const TABLE_NAME: &[u8] = b"blixard\0";
 const DATAGRAM_BYTES: usize = 16 << 10;
 
 pub struct Events {
@@ -34,28 +34,33 @@ impl Events {
         fs::create_dir_all(run_dir.vms())?;
         let files = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         inotify::add_watch(&files, run_dir.vms(), inotify::WatchFlags::DELETE)?;
+        let of_directory = run_dir.network_directory().with_file_name("");
+        fs::create_dir_all(&of_directory)?;
+        inotify::add_watch(&files, of_directory, inotify::WatchFlags::MOVED_TO)?;
         let rules = subscribe(Some(netlink::NETFILTER), NFTABLES)
             .inspect_err(|error| eprintln!("blixard gate: cannot watch for firewall reloads: {error}"));
         Ok(Self { links: subscribe(None, LINKS_AND_ADDRESSES)?, files, rules: rules.ok() })
     }
 
-    /// Waits for a relevant event and drains the queues. Returns whether the anti-spoofing table may have changed.
-    pub fn wait(&self) -> io::Result<bool> {
+    /// Waits for a relevant event and drains the queues. Returns whether a table of Blixard may have changed.
+    pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
+        let deadline = Instant::now() + timeout;
         loop {
             let sources = [&self.links, &self.files].into_iter().chain(&self.rules);
             let mut sources: Vec<_> = sources.map(|source| PollFd::new(source, PollFlags::IN)).collect();
-            match poll(&mut sources, None) {
+            let left = deadline.saturating_duration_since(Instant::now()).try_into().expect("the timeout is short");
+            match poll(&mut sources, Some(&left)) {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
-            let mut removed = [0; 4096];
-            let mut has_removals = false;
-            while rustix::io::read(&self.files, &mut removed).is_ok_and(|bytes| bytes > 0) {
-                has_removals = true;
+            let mut changes = [0; 4096];
+            let mut has_file_changes = false;
+            while rustix::io::read(&self.files, &mut changes).is_ok_and(|bytes| bytes > 0) {
+                has_file_changes = true;
             }
             let has_link_changes = drain(&self.links, |_| true)?;
-            let has_rule_changes = self.rules.as_ref().map_or(Ok(false), |rules| drain(rules, changes_netdev_table))?;
-            if has_removals || has_link_changes || has_rule_changes {
+            let has_rule_changes = self.rules.as_ref().map_or(Ok(false), |rules| drain(rules, changes_own_table))?;
+            if has_file_changes || has_link_changes || has_rule_changes || Instant::now() >= deadline {
                 return Ok(has_rule_changes);
             }
         }
@@ -83,33 +88,7 @@ fn drain(socket: &OwnedFd, is_relevant: fn(&[u8]) -> bool) -> io::Result<bool> {
     }
 }
 
-/// Returns whether any message in the datagram is about a netdev table. Container runtimes change other tables often.
-fn changes_netdev_table(mut datagram: &[u8]) -> bool {
-    while let (Some(length), Some(family)) = (datagram.first_chunk(), datagram.get(HEADER_BYTES)) {
-        if *family == NFPROTO_NETDEV {
-            return true;
-        }
-        let length = (u32::from_ne_bytes(*length) as usize).max(HEADER_BYTES).next_multiple_of(4);
-        datagram = datagram.get(length..).unwrap_or_default();
-    }
-    false
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn message(family: u8, length: u32) -> Vec<u8> {
-        let mut message = vec![0; (length as usize).next_multiple_of(4)];
-        message[..4].copy_from_slice(&length.to_ne_bytes());
-        message[HEADER_BYTES] = family;
-        message
-    }
-
-    #[test]
-    fn a_netdev_message_is_found_anywhere_in_a_batch() {
-        assert!(changes_netdev_table(&[message(1, 21), message(2, 40), message(NFPROTO_NETDEV, 20)].concat()));
-        assert!(!changes_netdev_table(&[message(1, 21), message(2, 40)].concat()));
-        assert!(!changes_netdev_table(&[0; 64]), "a length of zero must not loop");
-    }
+/// Container runtimes change other tables often.
+fn changes_own_table(datagram: &[u8]) -> bool {
+    datagram.windows(TABLE_NAME.len()).any(|bytes| bytes == TABLE_NAME)
 }

@@ -42,6 +42,8 @@ impl fmt::Display for UnfitReason {
                     "has no fence that can reset it; set fence.watchdog to a device with magic close, and reboot the host"
                 )
             }
+            Self::Lacks(Need::Network(name)) => write!(f, "has not set up the private network {name}"),
+            Self::CutOff(peer) => write!(f, "its tunnel to {peer} does not work"),
             Self::DiskFull => write!(f, "its disk is full"),
             Self::NoDefaultBridge => write!(f, "lacks its default bridge"),
             Self::NoRunner(_) => write!(f, "cannot fetch the runner"),
@@ -84,6 +86,10 @@ impl UnfitReason {
                 format!("provide {name} on {host}")
             }
             Self::Lacks(Need::Directory(path)) => format!("provide {path} on {host}, readable by the VM user"),
+            Self::Lacks(Need::Network(_)) => {
+                format!("set services.blixard.tunnel.enable on {host}, or see `blixard status`")
+            }
+            Self::CutOff(_) => "repair the tunnel as `blixard status` describes".to_owned(),
             Self::DiskFull => format!("free some disk space on {host}"),
             Self::NoDefaultBridge => format!("create the bridge that vms.bridge names on {host}"),
             Self::NoRunner(runner) => format!(

@@ -1,0 +1,152 @@
+//! The hosts' tunnels, and the [`Directory`] of each host.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::rows::Dirty;
+use super::{Node, State};
+use crate::manifest::PrivateNetworks;
+use crate::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
+use crate::types::{HostSlot, Need, NetworkName, NodeId, Subnet};
+
+impl State {
+    pub fn private_networks(&self) -> &PrivateNetworks {
+        const NONE: &PrivateNetworks = &PrivateNetworks::new();
+        self.manifest_outline().map_or(NONE, |manifest| &manifest.private_networks)
+    }
+
+    pub fn tunnel(&self, node: NodeId) -> Option<&Tunnel> {
+        self.node_info(node)?.tunnel.as_deref()
+    }
+
+    /// Gives a node with a tunnel the lowest free slot, unless it has one.
+    pub(super) fn assign_slot(&mut self, node: NodeId) {
+        if self.tunnel(node).is_some() && self.nodes[&node].slot.is_none() {
+            let mut slots = (0..HostSlot::COUNT).map(HostSlot);
+            let free = slots.find(|slot| self.nodes.values().all(|other| other.slot != Some(*slot)));
+            self.nodes.get_mut(&node).expect("a node with a tunnel is a member").slot = free;
+            self.dirty.nodes.insert(node);
+            self.dirty.endpoints = true;
+        }
+    }
+
+    /// Returns a host whose cluster address is in `subnet`. Creating that network would cut the host off.
+    pub fn host_within(&self, subnet: Subnet) -> Option<&Node> {
+        self.nodes.values().find(|node| node.address.ip().is_some_and(|ip| subnet.contains(ip)))
+    }
+
+    /// A host without one has no tunnel yet, or reports a fault of its own.
+    fn has_private_network(&self, node: NodeId) -> bool {
+        self.node_info(node).is_some_and(|info| info.capabilities.iter().any(Need::is_network))
+    }
+
+    fn private_instances_on(&self, node: NodeId) -> usize {
+        let placements = self.placed_on(node).filter_map(|id| self.placement(id));
+        placements.filter(|placement| placement.constraints.needs.iter().any(Need::is_network)).count()
+    }
+
+    /// Returns the worst fault that either end reports for each pair of reachable hosts, the lower id first.
+    pub fn path_faults(&self) -> BTreeMap<[NodeId; 2], PathFault> {
+        let mut worst = BTreeMap::new();
+        if self.private_networks().is_empty() {
+            return worst;
+        }
+        for node in self.alive_nodes().filter(|node| self.has_private_network(*node)) {
+            for (&peer, &fault) in self.tunnel(node).into_iter().flat_map(|tunnel| &tunnel.faults) {
+                // The report may be from before the MTU was lowered.
+                let is_solved = matches!(fault, PathFault::Narrow(fits) | PathFault::Fragmented(fits)
+                    if self.private_networks().values().all(|network| network.mtu <= fits));
+                if !is_solved && self.is_alive(peer) && self.has_private_network(peer) {
+                    let known = worst.entry([node.min(peer), node.max(peer)]).or_insert(fault);
+                    *known = fault.min(*known);
+                }
+            }
+        }
+        worst
+    }
+
+    /// Returns a host that `node` cannot reach through the tunnel, if private networks should avoid `node` for that.
+    ///
+    /// Hosts are excluded until the rest all reach each other: first those with the most faults, then those with the
+    /// fewest instances on private networks. So one host always remains.
+    pub fn cut_off_from(&self, node: NodeId) -> Option<NodeId> {
+        let mut broken = self.path_faults();
+        broken.retain(|_, fault| fault.loses_packets());
+        loop {
+            let own = broken.keys().find(|pair| pair.contains(&node))?;
+            let mut counts = BTreeMap::<NodeId, usize>::new();
+            broken.keys().flatten().for_each(|end| *counts.entry(*end).or_default() += 1);
+            let (worst, _) =
+                counts.into_iter().max_by_key(|(end, count)| (*count, Reverse(self.private_instances_on(*end))))?;
+            if worst == node {
+                return own.iter().copied().find(|end| *end != node);
+            }
+            broken.retain(|pair, _| !pair.contains(&worst));
+        }
+    }
+
+    /// Returns the directory of `node`. Below [`SINCE`], a worker knows only the hosts in its assignment.
+    pub fn network_directory(&self, node: NodeId) -> Directory {
+        if let Some(received) = &self.received_directory {
+            return Directory::clone(received);
+        }
+        let mut guests = self.placed_on(node).chain(self.migrations_on(node)).map(|id| &id.vm).peekable();
+        let has_tunnel = self.tunnel(node).is_some();
+        if guests.peek().is_none() && !has_tunnel {
+            return Directory::default();
+        }
+        let routers =
+            guests.filter(|name| self.vms.get(*name).is_some_and(|vm| vm.level() >= SINCE && vm.value().spec.router));
+        let hosts = self.reserved_addresses().hosts.into_iter();
+        let networks = if has_tunnel { self.usable_networks() } else { BTreeMap::new() };
+        let others = self.nodes.keys().filter(|other| **other != node && !networks.is_empty());
+        Directory {
+            host_addresses: hosts.map(|(ip, owner)| (ip, self.nodes[&owner].name.clone())).collect(),
+            lan_ranges: self.networks().values().flatten().copied().collect(),
+            anti_spoofing: self.manifest_outline().map(|manifest| manifest.anti_spoofing.clone()).unwrap_or_default(),
+            routers: routers.cloned().collect(),
+            slot: self.nodes.get(&node).and_then(|own| own.slot),
+            peers: others.filter_map(|other| Some((*other, self.peer(node, *other)?))).collect(),
+            networks,
+        }
+    }
+
+    fn peer(&self, node: NodeId, other: NodeId) -> Option<Peer> {
+        Some(Peer {
+            slot: self.nodes[&other].slot?,
+            endpoint: self.tunnel(other)?.endpoint,
+            address: self.nodes[&other].address.clone(),
+            is_alive: self.is_alive(other),
+            fault: self.tunnel(node)?.faults.get(&other).copied(),
+        })
+    }
+
+    fn usable_networks(&self) -> BTreeMap<NetworkName, Network> {
+        let declared = self.private_networks().iter();
+        let mut networks: BTreeMap<_, _> = declared
+            .map(|(name, &settings)| (name.clone(), Network { settings, instances: BTreeMap::new() }))
+            .collect();
+        for (id, instance) in &self.instances {
+            for assigned in instance.addresses().iter().filter(|assigned| !self.is_outside_subnet(assigned)) {
+                if let Some((network, &ip)) = networks.get_mut(assigned.network.as_str()).zip(assigned.ips.first()) {
+                    let host = instance.placement.as_ref().and_then(|placed| self.nodes.get(&placed.node)?.slot);
+                    network.instances.insert(id.clone(), Location { ip, host });
+                }
+            }
+        }
+        // A host that joins later takes no network from the instances that use it.
+        networks
+            .retain(|_, network| !network.instances.is_empty() || self.host_within(network.settings.subnet).is_none());
+        networks
+    }
+
+    /// Returns whether an entry may have changed the directories of hosts that it does not otherwise concern.
+    pub(super) fn may_change_directories(&self, dirty: &Dirty) -> bool {
+        let has_moves = !(dirty.instances.is_empty() && dirty.node_liveness.is_empty());
+        self.level() >= Some(SINCE)
+            && (dirty.endpoints || !dirty.manifests.is_empty() || (has_moves && !self.private_networks().is_empty()))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,142 @@
+use super::*;
+use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo};
+use crate::manifest::{PrivateNetwork, VmSpec};
+use crate::network::Endpoint;
+use crate::state::Assignment;
+use crate::state::tests::{Fixture, id, manifest, new_node, node_info, register, vm};
+use crate::types::{NodeRole, Term, TunnelKey};
+
+fn registration(node: u64, key: u8, blocked: &[u64]) -> Command {
+    let faults = blocked.iter().map(|peer| (NodeId(*peer), PathFault::Blocked)).collect();
+    let tunnel = Some(Box::new(Tunnel { endpoint: Endpoint { key: TunnelKey([key; 32]), port: 7425 }, faults }));
+    register(node, NodeInfo { tunnel, capabilities: ["network:back".parse().unwrap()].into(), ..node_info() })
+}
+
+fn cluster(hosts: u64) -> Fixture {
+    let mut fixture = Fixture::of_nodes(hosts);
+    for node in 1..=hosts {
+        fixture.propose(registration(node, 0, &[]));
+    }
+    fixture
+}
+
+fn declare(fixture: &mut Fixture, subnet: &str, spec: VmSpec) {
+    let mut manifest = manifest(&[]);
+    let spec = VmSpec { addresses: vec!["back".to_owned()], needs: vec!["network:back".parse().unwrap()], ..spec };
+    manifest.vms.insert("web".parse().unwrap(), spec);
+    let network = PrivateNetwork { subnet: subnet.parse().unwrap(), nat: true, mtu: 1370 };
+    manifest.private_networks.insert("back".parse().unwrap(), network);
+    fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) });
+    fixture.settle();
+}
+
+fn directory_of_worker(fixture: &Fixture, node: u64) -> Directory {
+    let sent = fixture.state.assignment(NodeId(node), fixture.index).encode();
+    Assignment::decode(&sent, 0).unwrap().state().unwrap().network_directory(NodeId(node))
+}
+
+#[test]
+fn a_worker_knows_every_host_and_where_each_instance_is() {
+    let mut fixture = cluster(7);
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    let directory = directory_of_worker(&fixture, 7);
+    assert_eq!((directory.peers.len(), directory.host_addresses.len()), (6, 7));
+    let host = fixture.state.nodes[&NodeId(fixture.node_of("web-0").unwrap())].slot;
+    assert_eq!(directory.networks["back"].instances[&id("web-0")], Location { ip: [10, 80, 0, 2].into(), host });
+    assert_eq!(fixture.placement("web-0").unwrap().unit.addresses.unwrap().own, ["10.80.0.2/24"]);
+}
+
+#[test]
+fn a_new_key_reaches_the_workers_and_keeps_the_slot() {
+    let mut fixture = cluster(7);
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    let entry = Entry { at: fixture.later(), decided_in: None, request: None, command: registration(6, 9, &[]) };
+    assert!(fixture.state.apply(fixture.index + 1, Term(1), &entry).nodes.contains(&NodeId(7)));
+    let peer = &directory_of_worker(&fixture, 7).peers[&NodeId(6)];
+    assert_eq!((peer.slot, peer.endpoint.key), (HostSlot(5), TunnelKey([9; 32])));
+}
+
+#[test]
+fn a_removed_host_is_no_peer_and_frees_its_slot() {
+    let mut fixture = cluster(7);
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    fixture.decide(Command::SetNodeAlive { node: NodeId(6), alive: false });
+    fixture.propose(Command::RemoveNode { node: NodeId(6), dead: true, abandon_volumes: false });
+    fixture.join(8, NodeRole::Worker);
+    fixture.propose(registration(8, 0, &[]));
+    let peers = directory_of_worker(&fixture, 7).peers;
+    assert_eq!((peers.get(&NodeId(6)), peers[&NodeId(8)].slot), (None, HostSlot(5)));
+}
+
+#[test]
+fn a_subnet_with_the_address_of_a_host_is_not_created_but_stays_if_it_is_in_use() {
+    let mut fixture = cluster(2);
+    declare(&mut fixture, "10.0.0.0/24", VmSpec { vcpus: 999, ..vm("web", 1) });
+    assert_eq!(directory_of_worker(&fixture, 2).networks, BTreeMap::new());
+    let mut fixture = cluster(2);
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    fixture.propose(Command::Admit(NewNode { address: "10.80.0.9:7420".parse().unwrap(), ..new_node(3) }));
+    assert_eq!((fixture.state.nodes.len(), directory_of_worker(&fixture, 2).networks.len()), (3, 1));
+}
+
+#[test]
+fn new_instances_go_to_hosts_that_all_reach_each_other() {
+    for (blocked, expected) in [([&[2, 3][..], &[]], &[2, 3][..]), ([&[2], &[]], &[1, 3]), ([&[2, 3], &[3]], &[1])] {
+        let mut fixture = cluster(3);
+        for (node, blocked) in (1..).zip(blocked) {
+            fixture.propose(registration(node, 0, blocked));
+        }
+        declare(&mut fixture, "10.80.0.0/24", vm("web", 3));
+        let used: Vec<_> = (1..=3).filter(|node| fixture.state.placed_on(NodeId(*node)).next().is_some()).collect();
+        assert_eq!(used, expected, "{blocked:?}");
+    }
+}
+
+#[test]
+fn a_broken_tunnel_stops_no_instance_and_keeps_none_from_its_volumes() {
+    let mut fixture = cluster(3);
+    declare(&mut fixture, "10.80.0.0/24", VmSpec { disk_mib: 1, ..vm("web", 1) });
+    fixture.run();
+    let before = fixture.placement("web-0").unwrap();
+    let others: Vec<_> = (1..=3).filter(|node| *node != before.node.0).collect();
+    fixture.propose(registration(before.node.0, 0, &others));
+    fixture.settle();
+    assert!(fixture.state.cut_off_from(before.node).is_some());
+    assert_eq!(fixture.placement("web-0").unwrap(), before);
+    fixture.propose(Command::Restart { instance: id("web-0"), force: false });
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.settle();
+    assert_eq!(fixture.node_of("web-0"), Some(before.node.0));
+}
+
+#[test]
+fn the_path_to_a_host_that_is_unreachable_or_lacks_the_networks_has_no_fault() {
+    let mut fixture = cluster(4);
+    let tunnel = fixture.state.tunnel(NodeId(4)).cloned().map(Box::new);
+    fixture.propose(register(4, NodeInfo { tunnel, ..node_info() }));
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    fixture.propose(registration(2, 0, &[1, 3, 4]));
+    fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: false });
+    assert_eq!(fixture.state.path_faults(), [([NodeId(1), NodeId(2)], PathFault::Blocked)].into());
+}
+
+#[test]
+fn a_new_runner_gets_an_address_in_the_new_subnet() {
+    let mut fixture = cluster(1);
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    fixture.run();
+    declare(&mut fixture, "10.81.0.0/24", vm("new", 1));
+    fixture.run();
+    assert_eq!(fixture.placement("web-0").unwrap().unit.addresses.unwrap().own, ["10.81.0.2/24"]);
+}
+
+#[test]
+fn declaring_a_router_does_not_restart_it() {
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare(&[("web", vm("web", 1))]);
+    fixture.run();
+    let before = fixture.placement("web-0");
+    fixture.declare(&[("web", VmSpec { router: true, ..vm("web", 1) })]);
+    fixture.run();
+    assert_eq!((fixture.placement("web-0"), directory_of_worker(&fixture, 1).routers.len()), (before, 1));
+}

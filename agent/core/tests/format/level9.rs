@@ -1,0 +1,54 @@
+//! Golden encoding of level 9: private networks, tunnels, anti-spoofing and routers.
+
+use blixard_core::command::{Command, Entry};
+use blixard_core::format::{level_of_entry, level_of_row};
+use blixard_core::manifest::Manifest;
+use blixard_core::network::{Endpoint, PathFault, Tunnel};
+use blixard_core::state::State;
+use blixard_core::types::{Level, NodeId, TunnelKey};
+use blixard_testkit::samples::{MANIFEST, TERM, entry, offer, samples};
+
+use super::assert_golden_encoding;
+
+fn registration() -> Entry {
+    let mut commands = samples().into_iter().map(|entry| entry.command);
+    let mut command = commands.find(|command| matches!(command, Command::RegisterNode { .. })).unwrap();
+    if let Command::RegisterNode { info, understands, .. } = &mut command {
+        *understands = Level(9);
+        let faults = [PathFault::Blocked, PathFault::Narrow(1200), PathFault::Fragmented(1300)];
+        let endpoint = Endpoint { key: TunnelKey([7; 32]), port: 7425 };
+        info.tunnel = Some(Box::new(Tunnel { endpoint, faults: (2..).map(NodeId).zip(faults).collect() }));
+    }
+    entry(command)
+}
+
+fn additions() -> [Entry; 5] {
+    let of_vm = |field| MANIFEST.replace(r#""restart": "always""#, field);
+    let of_cluster = |text: &str, field| text.replacen('{', &format!("{{ {field},"), 1);
+    let private = r#""privateNetworks": { "back": { "subnet": "10.80.0.0/24" } }"#;
+    let offered = |text: String| entry(offer(Manifest::parse(text.as_bytes()).unwrap()));
+    [
+        registration(),
+        offered(of_cluster(MANIFEST, r#""antiSpoofing": { "default": ["10.0.0.254"] }"#)),
+        offered(of_vm(r#""router": true"#)),
+        offered(of_cluster(MANIFEST, private)),
+        offered(of_cluster(&of_vm(r#""needs": ["network:back"], "addresses": ["back"]"#), private)),
+    ]
+}
+
+#[test]
+fn network_encoding_is_stable() {
+    assert_eq!(additions().map(|entry| level_of_entry(&entry.encode())), [Level(9); 5]);
+    let raised = samples().into_iter().take(2).chain([entry(Command::RaiseLevel { level: Level(9) })]);
+    assert_golden_encoding(include_str!("golden/9.txt"), Level(9), 0, &raised.chain(additions()).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_released_worker_can_read_its_assignment() {
+    let mut state = State::default();
+    let raise = entry(Command::RaiseLevel { level: Level(8) });
+    for (index, entry) in (1..).zip(samples().into_iter().take(6).chain([raise])) {
+        state.apply(index, TERM, &entry);
+    }
+    assert!(level_of_row(&state.assignment(NodeId(1), 9).encode()) <= Level(8));
+}

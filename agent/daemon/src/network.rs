@@ -1,0 +1,175 @@
+//! The agent's part in guests' networks: it passes the [`Directory`] to the tap service, probes the tunnel, and reports
+//! what both have found.
+
+mod probes;
+mod problems;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_core::network::{Directory, Endpoint, PathFault, Tunnel};
+use blixard_core::types::{Address, NetworkName, NodeId, NodeName};
+use blixard_host::net::exchange::{self, Status};
+use blixard_host::run_dir::{self, RunDir};
+use blixard_proto::api::Problem;
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// The least time between two directories, each of which takes a pass over all instances.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// While the tap service creates a network. The scheduler waits only briefly for all hosts to report it.
+const FAST_STATUS_INTERVAL: Duration = Duration::from_millis(50);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What the host registers.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Facts {
+    endpoint: Option<Endpoint>,
+    faults: BTreeMap<NodeId, PathFault>,
+    /// The private networks that work. They are registered as needs that the host meets.
+    networks: BTreeSet<NetworkName>,
+}
+
+impl Facts {
+    pub fn tunnel(&self) -> Option<Box<Tunnel>> {
+        Some(Box::new(Tunnel { endpoint: self.endpoint?, faults: self.faults.clone() }))
+    }
+}
+
+struct Network {
+    run_dir: RunDir,
+    /// As the tap service has it.
+    directory: watch::Sender<Directory>,
+    /// The peers' addresses that have a host name, and the IP addresses of these.
+    names: watch::Sender<BTreeSet<Address>>,
+    resolved: watch::Sender<BTreeMap<Address, Address>>,
+    facts: watch::Sender<Facts>,
+    problems: watch::Sender<Vec<Problem>>,
+}
+
+/// Starts the task. The last directory stays until the host has `registered`, because the state may be outdated before.
+pub fn spawn(
+    handle: Handle,
+    host: NodeName,
+    run_dir: RunDir,
+    mut registered: watch::Receiver<bool>,
+    tasks: &mut JoinSet<()>,
+) -> (watch::Receiver<Facts>, watch::Receiver<Vec<Problem>>) {
+    let directory = exchange::directory(&run_dir).unwrap_or_default();
+    let faults = directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect();
+    let network = Network {
+        facts: watch::Sender::new(Facts { endpoint: Status::read(&run_dir).endpoint, faults, ..Facts::default() }),
+        directory: watch::Sender::new(directory),
+        names: watch::Sender::default(),
+        resolved: watch::Sender::default(),
+        problems: watch::Sender::default(),
+        run_dir,
+    };
+    let outputs = (network.facts.subscribe(), network.problems.subscribe());
+    tasks.spawn(async move {
+        let publish = async {
+            if registered.wait_for(|is_registered| *is_registered).await.is_ok() {
+                network.publish(&handle).await;
+            }
+        };
+        let report = |faults| network.update_facts(|facts| facts.faults = faults);
+        tokio::join!(
+            publish,
+            network.resolve(),
+            network.watch_status(&host),
+            probes::run(network.directory.subscribe(), report)
+        );
+    });
+    outputs
+}
+
+fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
+}
+
+impl Network {
+    fn update_facts(&self, change: impl FnOnce(&mut Facts)) {
+        let mut facts = self.facts.borrow().clone();
+        change(&mut facts);
+        replace(&self.facts, facts);
+    }
+
+    async fn publish(&self, handle: &Handle) {
+        let node = handle.node();
+        let mut changes = handle.changes();
+        let mut resolved = self.resolved.subscribe();
+        let mut is_written = false;
+        // A worker's state is empty until its first assignment.
+        while let Ok(directory) = handle.read(|state, _| state.cluster().map(|_| state.network_directory(node))) {
+            let directory = directory.map(|directory| self.with_ip_addresses(directory));
+            if let Some(directory) = directory.filter(|new| !is_written || *new != *self.directory.borrow()) {
+                if let Err(error) = run_dir::write(&self.run_dir.network_directory(), &directory) {
+                    tracing::warn!(
+                        error = blixard_sys::error_chain(&error),
+                        "cannot pass the networks to the tap service"
+                    );
+                    sleep(exchange::POLL_INTERVAL).await;
+                    continue;
+                }
+                is_written = true;
+                self.directory.send_replace(directory);
+            }
+            sleep(PUBLISH_INTERVAL).await;
+            tokio::select! {
+                result = changes.changed() => if result.is_err() { return },
+                _ = resolved.changed() => {}
+            }
+        }
+    }
+
+    /// Replaces the host names that are resolved. The tunnel keeps the last endpoint of any other peer.
+    fn with_ip_addresses(&self, mut directory: Directory) -> Directory {
+        let by_name = directory.peers.values().filter(|peer| peer.address.ip().is_none());
+        replace(&self.names, by_name.map(|peer| peer.address.clone()).collect());
+        for peer in directory.peers.values_mut() {
+            if let Some(address) = self.resolved.borrow().get(&peer.address) {
+                peer.address = address.clone();
+            }
+        }
+        directory
+    }
+
+    async fn resolve(&self) {
+        let mut names = self.names.subscribe();
+        loop {
+            let wanted = names.borrow_and_update().clone();
+            let lookups = wanted.into_iter().map(|name| async move {
+                let address = look_up(&name).await.or_else(|| self.resolved.borrow().get(&name).cloned())?;
+                Some((name, address))
+            });
+            replace(&self.resolved, join_all(lookups).await.into_iter().flatten().collect());
+            _ = timeout(RESOLVE_INTERVAL, names.changed()).await;
+        }
+    }
+
+    async fn watch_status(&self, host: &NodeName) {
+        let mut directory = self.directory.subscribe();
+        loop {
+            let status = Status::read(&self.run_dir);
+            self.update_facts(|facts| {
+                facts.endpoint = status.endpoint;
+                facts.networks =
+                    directory.borrow().networks.keys().filter(|name| status.has_network(name)).cloned().collect();
+            });
+            replace(&self.problems, problems::of(host, &status, &directory.borrow_and_update()));
+            let is_complete = directory.borrow().networks.keys().all(|name| status.network(name).is_some());
+            _ = timeout(if is_complete { STATUS_INTERVAL } else { FAST_STATUS_INTERVAL }, directory.changed()).await;
+        }
+    }
+}
+
+/// Returns the lowest of a name's addresses, which prefers IPv4 and does not depend on the order of the response.
+async fn look_up(name: &Address) -> Option<Address> {
+    let lowest: SocketAddr = tokio::net::lookup_host(name.as_str()).await.ok()?.min()?;
+    lowest.to_string().parse().ok()
+}

@@ -1,0 +1,107 @@
+//! Probes the other hosts through the tunnel, and answers their probes.
+//!
+//! A probe is a UDP datagram of the size that a guest's packet has in the tunnel. Its first byte is its kind, and the
+//! reply has the same size.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use blixard_core::manifest::networks::MAX_MTU;
+use blixard_core::network::{Directory, Endpoint, PROBE_PORT, PathFault, PathMonitor, Peer, VXLAN_OVERHEAD};
+use blixard_core::types::NodeId;
+use rustix::net::sockopt;
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
+
+const ROUND: Duration = Duration::from_secs(1);
+const REQUEST: u8 = 0;
+const REPLY: u8 = 1;
+/// What a probe's payload has in addition to the MTU that it tests: the headers of VXLAN, without those of IP and UDP.
+const EXTRA_BYTES: usize = VXLAN_OVERHEAD as usize - 28;
+const BUFFER_BYTES: usize = MAX_MTU as usize + EXTRA_BYTES;
+/// The bytes that the tunnel adds over IPv4 and over IPv6.
+const TUNNEL_OVERHEAD: [u16; 2] = [60, 80];
+
+/// Calls `report` with the faults after each round.
+pub async fn run(mut directory: watch::Receiver<Directory>, report: impl Fn(BTreeMap<NodeId, PathFault>)) {
+    let registered = |(node, peer): (&NodeId, &Peer)| (*node, (peer.endpoint, PathMonitor::new(peer.fault)));
+    let mut paths: BTreeMap<NodeId, (Endpoint, PathMonitor)> =
+        directory.borrow().peers.iter().map(registered).collect();
+    let mut socket: Option<UdpSocket> = None;
+    loop {
+        let (own, mut peers) = {
+            let directory = directory.borrow_and_update();
+            (directory.slot.zip(directory.largest_mtu()), directory.peers.clone())
+        };
+        // A host that returns or has rebooted starts without a fault.
+        peers.retain(|_, peer| peer.is_alive);
+        paths.retain(|node, (endpoint, _)| peers.get(node).is_some_and(|peer| peer.endpoint == *endpoint));
+        let Some((slot, mtu)) = own else {
+            report(BTreeMap::new());
+            if directory.changed().await.is_err() {
+                return;
+            }
+            continue;
+        };
+        if socket
+            .as_ref()
+            .and_then(|socket| socket.local_addr().ok())
+            .is_none_or(|bound| bound.ip() != slot.tunnel_ip())
+        {
+            // This fails until the tap service has created the tunnel, which reports its own faults.
+            socket = UdpSocket::bind((slot.tunnel_ip(), PROBE_PORT)).await.ok();
+        }
+        let Some(socket) = &socket else {
+            tokio::time::sleep(ROUND).await;
+            continue;
+        };
+        let mut probes = Vec::new();
+        for (node, peer) in &peers {
+            let (_, path) = paths.entry(*node).or_insert_with(|| (peer.endpoint, PathMonitor::default()));
+            probes.extend(path.sizes(mtu).into_iter().map(|size| (peer.slot.tunnel_ip(), size)));
+        }
+        let replies = exchange(socket, &probes).await;
+        let faults = paths.iter_mut().filter_map(|(node, (_, path))| {
+            path.record(mtu, replies.get(&peers[node].slot.tunnel_ip().into()).copied());
+            let fragmented = || route_mtu(&peers[node]).filter(|fits| *fits < mtu).map(PathFault::Fragmented);
+            Some((*node, path.fault.or_else(fragmented)?))
+        });
+        report(faults.collect());
+    }
+}
+
+/// Runs one round, and returns the largest reply of each host.
+async fn exchange(socket: &UdpSocket, probes: &[(Ipv4Addr, u16)]) -> BTreeMap<IpAddr, u16> {
+    let mut replies = BTreeMap::new();
+    let send = async {
+        let request = vec![REQUEST; BUFFER_BYTES];
+        for (host, size) in probes {
+            // A probe that cannot be sent is as good as lost.
+            _ = socket.send_to(&request[..usize::from(*size) + EXTRA_BYTES], (*host, PROBE_PORT)).await;
+        }
+    };
+    let receive = async {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let Ok((bytes, from)) = socket.recv_from(&mut buffer).await {
+            let Some(size) = bytes.checked_sub(EXTRA_BYTES).and_then(|size| u16::try_from(size).ok()) else { continue };
+            if std::mem::replace(&mut buffer[0], REPLY) == REQUEST {
+                _ = socket.send_to(&buffer[..bytes], from).await;
+            } else {
+                replies.entry(from.ip()).and_modify(|largest| *largest = size.max(*largest)).or_insert(size);
+            }
+        }
+    };
+    _ = tokio::time::timeout(ROUND, async { tokio::join!(send, receive, std::future::pending::<()>()) }).await;
+    replies
+}
+
+/// Returns the largest MTU of guests with which this host's route to `peer` needs no fragments.
+fn route_mtu(peer: &Peer) -> Option<u16> {
+    let ip = peer.address.ip()?;
+    let any = if ip.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = std::net::UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((ip, peer.endpoint.port)).ok()?;
+    let mtu = if ip.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) };
+    u16::try_from(mtu.ok()?).ok()?.checked_sub(TUNNEL_OVERHEAD[usize::from(ip.is_ipv6())] + VXLAN_OVERHEAD)
+}

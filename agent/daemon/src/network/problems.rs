@@ -1,0 +1,57 @@
+//! The problems in the status of the tap service.
+
+use blixard_core::network::Directory;
+use blixard_core::types::NodeName;
+use blixard_host::net::antispoof::{Attempt, Forgery};
+use blixard_host::net::exchange::Status;
+use blixard_proto::api::Problem;
+use blixard_proto::problem::{ProblemCode, Subject};
+
+pub fn of(host: &NodeName, status: &Status, directory: &Directory) -> Vec<Problem> {
+    let networks = directory.networks.keys().filter_map(|name| {
+        let problem = Problem::new(
+            ProblemCode::NetworkUnavailable,
+            Subject::Host(host.as_str()),
+            format!("the private network {name} does not work on {host}: {}", status.network(name)?.err()?),
+            format!("remove the cause; see `journalctl -u blixard-taps -u blixard-dns` on {host}"),
+        );
+        Some(Problem { resource: name.to_string(), ..problem })
+    });
+    let mut forged: Vec<_> = status.attempts.iter().map(|attempt| of_attempt(attempt, directory)).collect();
+    // The attempts of a tap start with the most serious one.
+    forged.dedup_by_key(|problem| problem.subject.clone());
+    let unfiltered = status.filter_error.iter().map(|error| {
+        Problem::new(
+            ProblemCode::AntiSpoofingFailed,
+            Subject::Host(host.as_str()),
+            format!("{host} cannot install its anti-spoofing rules, so a guest could take a host's address: {error}"),
+            format!("see `journalctl -u blixard-taps` on {host}"),
+        )
+    });
+    networks.chain(unfiltered).chain(forged).collect()
+}
+
+fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, directory: &Directory) -> Problem {
+    let owner = directory
+        .host_addresses
+        .get(ip)
+        .map_or_else(|| "is not its own".to_owned(), |host| format!("belongs to host {host}"));
+    let deed = match forgery {
+        Forgery::HostAddress => format!("has claimed the address {ip}, which {owner}"),
+        Forgery::ForeignAddress => format!("has sent from the address {ip}, which {owner}"),
+        Forgery::DhcpReply => "has acted as a DHCP server".to_owned(),
+        Forgery::RouterAdvertisement => "has sent router advertisements".to_owned(),
+    };
+    let code =
+        if *forgery == Forgery::HostAddress { ProblemCode::HostAddressClaimed } else { ProblemCode::SpoofingDetected };
+    let correct = format!("correct the guest's network settings, and run `blixard vm restart {instance}`");
+    let hint = match lan.as_ref().filter(|_| *forgery != Forgery::HostAddress) {
+        None => correct,
+        Some(lan) => {
+            let otherwise = if *is_dropped { correct } else { format!("set networks.{lan}.antiSpoofing to drop them") };
+            format!("if that is its job, set vms.{}.router; otherwise {otherwise}", instance.vm)
+        }
+    };
+    let message = format!("{instance} {deed}; such packets are {}", if *is_dropped { "dropped" } else { "delivered" });
+    Problem::new(code, Subject::Instance(&instance.to_string()), message, hint)
+}

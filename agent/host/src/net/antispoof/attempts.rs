@@ -1,0 +1,150 @@
+//! The forged packets that the rules have recorded in dynamic sets.
+
+use std::io;
+use std::net::IpAddr;
+use std::process::Command;
+use std::time::Duration;
+
+use blixard_core::network::Directory;
+use blixard_core::types::{BootTime, InstanceId};
+use blixard_sys::program::run_tool;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::rules::Policy;
+use crate::net::port::{Port, Segment};
+
+/// How long an attempt is reported after its last packet, unless the VM stops.
+const MEMORY: Duration = Duration::from_secs(5 * 60);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Forgery {
+    /// An ARP or NDP claim of a host's address.
+    HostAddress,
+    /// Any other use of an address that is not the guest's.
+    ForeignAddress,
+    DhcpReply,
+    RouterAdvertisement,
+}
+
+impl Forgery {
+    pub(super) const ALL: [Self; 4] =
+        [Self::HostAddress, Self::ForeignAddress, Self::DhcpReply, Self::RouterAdvertisement];
+
+    /// Returns the name of the sets that record it, without the IP version.
+    pub(super) const fn set(self) -> &'static str {
+        match self {
+            Self::HostAddress => "seen-host",
+            Self::ForeignAddress => "seen-foreign",
+            Self::DhcpReply => "seen-dhcp",
+            Self::RouterAdvertisement => "seen-advertisement",
+        }
+    }
+}
+
+/// The latest forgery of one kind on one tap.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Attempt {
+    pub instance: InstanceId,
+    pub forgery: Forgery,
+    pub ip: IpAddr,
+    /// `None` on a private network.
+    pub lan: Option<String>,
+    pub is_dropped: bool,
+    pub tap_index: u32,
+    pub seen_at: BootTime,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Record {
+    tap_index: u32,
+    forgery: Forgery,
+    ip: IpAddr,
+}
+
+pub(super) fn read() -> io::Result<Vec<Record>> {
+    let listing = run_tool(Command::new("nft").args(["--json", "list", "sets", "netdev"]), "")?;
+    Ok(parse(&serde_json::from_str(&listing)?))
+}
+
+fn parse(listing: &Value) -> Vec<Record> {
+    let mut records = Vec::new();
+    let sets = listing["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]);
+    for set in sets.filter(|set| set["table"] == "blixard") {
+        let name = set["name"].as_str().unwrap_or_default();
+        let Some(forgery) = Forgery::ALL.into_iter().find(|forgery| name.starts_with(forgery.set())) else { continue };
+        records.extend(set["elem"].as_array().into_iter().flatten().filter_map(|element| {
+            // nftables shows the index of an existing link as its name.
+            let key = &element["elem"]["val"]["concat"];
+            Some(Record {
+                tap_index: crate::net::link::index(key[0].as_str()?)?,
+                forgery,
+                ip: key[1].as_str()?.parse().ok()?,
+            })
+        }));
+    }
+    records
+}
+
+/// Adds the `records` to the `known` attempts, and removes those that are over or allowed by now.
+pub(super) fn update(
+    known: &mut Vec<Attempt>,
+    records: &[Record],
+    directory: &Directory,
+    ports: &[Port<'_>],
+    now: BootTime,
+) {
+    let before = std::mem::take(known);
+    for port in ports {
+        let policy = Policy::of(directory, port);
+        for forgery in Forgery::ALL {
+            let is_of_host = forgery == Forgery::HostAddress;
+            let recorded = records.iter().filter(|record| record.tap_index == port.index && record.forgery == forgery);
+            let earlier = before.iter().find(|known| known.tap_index == port.index && known.forgery == forgery);
+            let latest =
+                recorded.map(|record| (record.ip, now)).min().or(earlier.map(|known| (known.ip, known.seen_at)));
+            let Some((ip, seen_at)) = latest else { continue };
+            let is_forged =
+                if is_of_host { directory.host_addresses.contains_key(&ip) } else { policy != Policy::Allow };
+            if is_forged && seen_at.until(now) < MEMORY {
+                known.push(Attempt {
+                    instance: port.unit.instance.clone(),
+                    forgery,
+                    ip,
+                    lan: if let Segment::Lan(name) = &port.segment { Some(name.clone()) } else { None },
+                    is_dropped: is_of_host || policy == Policy::Drop,
+                    tap_index: port.index,
+                    seen_at,
+                });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launcher::tests::unit;
+
+    #[test]
+    fn an_attempt_is_reported_until_it_is_old_or_allowed_or_its_guest_restarts() {
+        let unit = unit("web-0");
+        let segment = Segment::Lan("default".to_owned());
+        let port = Port { unit: &unit, tap: "vm-web".to_owned(), index: 7, segment, mac: None, ips: Vec::new() };
+        let records = [Record { tap_index: 7, forgery: Forgery::DhcpReply, ip: [10, 0, 0, 9].into() }];
+        let plain = Directory::default();
+        let later = |directory: &Directory, index, age| {
+            let mut known = Vec::new();
+            update(&mut known, &records, &plain, std::slice::from_ref(&port), BootTime(0));
+            update(&mut known, &[], directory, &[Port { index, ..port.clone() }], BootTime(0).after(age));
+            known.first().map(|attempt| attempt.is_dropped)
+        };
+        let filtered = Directory { anti_spoofing: [("default".to_owned(), Vec::new())].into(), ..plain.clone() };
+        let exempt = Directory { routers: [unit.instance.vm.clone()].into(), ..filtered.clone() };
+        assert_eq!(
+            [&plain, &filtered, &exempt].map(|directory| later(directory, 7, MEMORY / 2)),
+            [Some(false), Some(true), None]
+        );
+        assert_eq!([later(&plain, 7, MEMORY), later(&plain, 8, Duration::ZERO)], [None, None]);
+    }
+}

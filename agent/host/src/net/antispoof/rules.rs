@@ -1,0 +1,184 @@
+//! The rules of the table `netdev blixard`. docs/reference/networks.md lists what they drop.
+//!
+//! A guest on a LAN may configure its own addresses, so its rules name what is forged. On a private network they name
+//! what may pass.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use blixard_core::network::Directory;
+use blixard_core::types::{AddressRange, NetworkName};
+
+use super::Forgery;
+use crate::net::port::{Port, Segment};
+use crate::net::{nft, private};
+
+/// The kinds of NDP packets from whose source address neighbours learn.
+const NDP: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit, nd-router-advert }";
+/// The places in which a packet claims an address.
+const CLAIMS: [Field; 3] = [
+    Field { packets: "", address: "arp saddr ip", version: 4 },
+    Field { packets: NDP, address: "ip6 saddr", version: 6 },
+    Field { packets: "icmpv6 type nd-neighbor-advert", address: "icmpv6 taddr", version: 6 },
+];
+const SOURCE_4: Field = Field { packets: "", address: "ip saddr", version: 4 };
+const SOURCE_6: Field = Field { packets: "", address: "ip6 saddr", version: 6 };
+const SERVERS: [(Forgery, Field); 3] = [
+    (Forgery::DhcpReply, Field { packets: "udp sport 67 udp dport 68", ..SOURCE_4 }),
+    (Forgery::DhcpReply, Field { packets: "udp sport 547 udp dport 546", ..SOURCE_6 }),
+    (Forgery::RouterAdvertisement, Field { packets: "icmpv6 type nd-router-advert", ..SOURCE_6 }),
+];
+/// The size of the IP and TCP headers.
+const TCP_OVERHEAD: u16 = 40;
+
+/// An address in some packets, in the syntax of nftables.
+#[derive(Clone, Copy)]
+struct Field {
+    packets: &'static str,
+    address: &'static str,
+    version: u8,
+}
+
+/// What happens to a guest's forged packets. A claim of a host's address is dropped in any case.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Policy {
+    Allow,
+    Report,
+    Drop,
+}
+
+impl Policy {
+    pub fn of(directory: &Directory, port: &Port<'_>) -> Self {
+        match &port.segment {
+            Segment::Lan(_) if directory.routers.contains(&port.unit.instance.vm) => Self::Allow,
+            Segment::Lan(name) if !directory.anti_spoofing.contains_key(name) => Self::Report,
+            Segment::Lan(_) | Segment::Private(_) => Self::Drop,
+        }
+    }
+}
+
+pub fn table(directory: &Directory, ports: &[Port<'_>]) -> String {
+    if ports.is_empty() {
+        return String::new();
+    }
+    let mut text = [sets(directory, ports, 4), sets(directory, ports, 6), shared_chains()].concat();
+    for port @ Port { tap, index, .. } in ports {
+        let rules = match &port.segment {
+            Segment::Lan(_) => of_lan(directory, port),
+            Segment::Private(name) => of_private(directory, port, name).unwrap_or_else(|| "drop\n".to_owned()),
+        };
+        // A recreated tap has no rules. Its new index changes the text.
+        _ = writeln!(text, "chain tap{index} {{ type filter hook ingress device \"{tap}\" priority 0;\n{rules}}}");
+    }
+    text
+}
+
+fn version_of(ip: IpAddr) -> u8 {
+    if ip.is_ipv4() { 4 } else { 6 }
+}
+
+fn sets(directory: &Directory, ports: &[Port<'_>], version: u8) -> String {
+    let kind = format!("ipv{version}_addr");
+    let is_own_version = |ip: &IpAddr| version_of(*ip) == version;
+    let hosts = directory.host_addresses.keys().copied().filter(is_own_version);
+    let gateways = directory.anti_spoofing.values().flatten().copied().filter(is_own_version);
+    let ranges =
+        directory.lan_ranges.iter().chain(ports.iter().flat_map(guarded)).filter(|range| is_own_version(&range.first));
+    let mut reserved: BTreeSet<_> = ranges.map(|range| format!("{}-{}", range.first, range.last)).collect();
+    reserved.extend(hosts.clone().chain(gateways).map(|ip| ip.to_string()));
+    let own = ports
+        .iter()
+        .flat_map(|port| port.unit.ips().into_iter().filter(is_own_version).map(|ip| format!("{} . {ip}", port.index)));
+    let mut text = nft::set(&format!("hosts{version}"), &kind, hosts);
+    text += &nft::set(&format!("reserved{version}"), &format!("{kind}; flags interval; auto-merge"), reserved);
+    text += &nft::set(&format!("own{version}"), &format!("iface_index . {kind}"), own);
+    for name in Forgery::ALL.map(Forgery::set) {
+        _ = writeln!(
+            text,
+            "set {name}{version} {{ type iface_index . {kind}; flags dynamic, timeout; timeout 15s; size 1024; }}"
+        );
+    }
+    text
+}
+
+/// Returns the rules that record the packets whose `field` meets `condition`, and may drop them. A full set ends its rule,
+/// so the drop has its own.
+fn catch(forgery: Forgery, Field { packets, address, version }: Field, condition: &str, policy: Policy) -> String {
+    let record = format!("{packets} {condition} update @{}{version} {{ iif . {address} }}\n", forgery.set());
+    if policy == Policy::Drop { format!("{record}{packets} {condition} drop\n") } else { record }
+}
+
+fn shared_chains() -> String {
+    let claims = CLAIMS.map(|field| {
+        catch(Forgery::HostAddress, field, &format!("{} @hosts{}", field.address, field.version), Policy::Drop)
+    });
+    let mut text = format!("chain host-claims {{\n{}}}\n", claims.concat());
+    for (name, policy) in [("report-forged", Policy::Report), ("drop-forged", Policy::Drop)] {
+        _ = writeln!(text, "chain {name} {{");
+        for field @ Field { address, version, .. } in CLAIMS.into_iter().chain([SOURCE_4, SOURCE_6]) {
+            let condition = format!("{address} @reserved{version} iif . {address} != @own{version}");
+            text += &catch(Forgery::ForeignAddress, field, &condition, policy);
+        }
+        text.extend(SERVERS.map(|(forgery, field)| catch(forgery, field, "", policy)));
+        text += "}\n";
+    }
+    text
+}
+
+/// Returns the ranges at the time of the VM's placement. A later range must not disconnect a running guest.
+fn guarded<'a>(port: &Port<'a>) -> &'a [AddressRange] {
+    port.unit.addresses.as_ref().map_or(&[], |addresses| &addresses.guarded)
+}
+
+fn of_lan(directory: &Directory, port: &Port<'_>) -> String {
+    let mut text = "jump host-claims\n".to_owned();
+    text.extend(port.mac.iter().map(|mac| format!("ether saddr != {mac} drop\n")));
+    for AddressRange { first, last, .. } in guarded(port) {
+        for Field { packets, address, version } in
+            CLAIMS.into_iter().filter(|field| field.version == version_of(*first))
+        {
+            _ = writeln!(text, "{packets} {address} {first}-{last} iif . {address} != @own{version} drop");
+        }
+    }
+    text + match Policy::of(directory, port) {
+        Policy::Allow => "",
+        Policy::Report => "jump report-forged\n",
+        Policy::Drop => "jump drop-forged\n",
+    }
+}
+
+/// Returns `None` if the guest has no address in the network.
+///
+/// Whatever is for the gateway is sent to this host's MAC address, so a migrated guest needs no new ARP entry. QEMU
+/// announces such a guest with RARP (0x8035).
+fn of_private(directory: &Directory, port: &Port<'_>, name: &NetworkName) -> Option<String> {
+    let settings = directory.networks.get(name)?.settings;
+    let mac = port.mac.as_ref()?;
+    let ip = port.ips.iter().find(|ip| settings.subnet.instances().contains(ip))?;
+    let to_host = format!("ether daddr set {} accept", private::host_mac(directory.slot?));
+    Some(format!(
+        "ether saddr != {mac} drop
+         ether type 0x8035 accept
+         ether type != {{ ip, arp }} drop
+         arp saddr ether != {mac} drop
+         {foreign_claims}\
+         arp daddr ip {gateway} {to_host}
+         ip saddr 0.0.0.0 udp dport 67 {to_host}
+         ip saddr != {ip} drop
+         udp dport 67 {to_host}
+         udp dport 68 drop
+         tcp flags & syn == syn tcp option maxseg size set {segment_size}
+         ip daddr != {first}-{broadcast} ip daddr != 224.0.0.0/3 {to_host}\n",
+        foreign_claims = catch(
+            Forgery::ForeignAddress,
+            CLAIMS[0],
+            &format!("arp saddr ip != 0.0.0.0 arp saddr ip != {ip}"),
+            Policy::Drop
+        ),
+        gateway = settings.subnet.gateway(),
+        segment_size = settings.mtu - TCP_OVERHEAD,
+        first = settings.subnet.instances().first,
+        broadcast = settings.subnet.broadcast(),
+    ))
+}

@@ -1,0 +1,88 @@
+//! The two files through which the agent and the tap service communicate. Either works while the other is down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use blixard_core::network::{Directory, Endpoint};
+use blixard_core::types::{BootTime, NetworkName};
+use blixard_sys::boot_time;
+use serde::{Deserialize, Serialize};
+
+use super::antispoof::Attempt;
+use crate::run_dir::{self, FileError, RunDir};
+
+/// How often the tap service looks for what causes no event, and renews its status.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The age from which a status shows that the service is not running.
+const EXPIRY: Duration = Duration::from_secs(30);
+
+/// What the tap service has done. Its release may differ from the agent's, so every field has a default.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    pub updated_at: BootTime,
+    pub endpoint: Option<Endpoint>,
+    /// The private networks of the directory, each with the reason if it does not work.
+    pub(super) networks: BTreeMap<NetworkName, Result<(), String>>,
+    /// The interface indexes of the taps whose rules are installed.
+    pub filtered_taps: BTreeSet<u32>,
+    /// Why the anti-spoofing rules are not installed.
+    pub filter_error: Option<String>,
+    pub attempts: Vec<Attempt>,
+}
+
+impl Status {
+    pub fn read(run_dir: &RunDir) -> Self {
+        run_dir::read(&run_dir.network_status()).ok().flatten().unwrap_or_default()
+    }
+
+    /// Returns `None` until the service has handled the network. A stopped service follows no change, which is a fault.
+    pub fn network(&self, name: &NetworkName) -> Option<Result<(), String>> {
+        self.network_at(name, boot_time::now())
+    }
+
+    fn network_at(&self, name: &NetworkName, now: BootTime) -> Option<Result<(), String>> {
+        if self.updated_at.until(now) > EXPIRY {
+            return Some(Err("blixard-taps.service is not running".to_owned()));
+        }
+        self.networks.get(name).cloned()
+    }
+
+    pub fn has_network(&self, name: &NetworkName) -> bool {
+        self.network(name) == Some(Ok(()))
+    }
+}
+
+/// Returns the last directory, or an empty one before the agent has written any.
+///
+/// # Errors
+/// The file is unreadable.
+pub fn directory(run_dir: &RunDir) -> Result<Directory, FileError> {
+    run_dir::read(&run_dir.network_directory()).map(Option::unwrap_or_default)
+}
+
+impl RunDir {
+    /// Holds a [`Directory`]. The tap service watches its folder.
+    pub fn network_directory(&self) -> PathBuf {
+        self.taps().with_file_name("network").join("directory.json")
+    }
+
+    /// Holds a [`Status`].
+    pub fn network_status(&self) -> PathBuf {
+        self.taps().with_file_name("network-status.json")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_networks_of_a_stopped_service_are_faulty() {
+        let names: [NetworkName; 2] = ["known", "new"].map(|name| name.parse().unwrap());
+        let status = Status { networks: [(names[0].clone(), Ok(()))].into(), ..Status::default() };
+        let works = |age| names.each_ref().map(|name| Some(status.network_at(name, BootTime(0).after(age))?.is_ok()));
+        assert_eq!([POLL_INTERVAL, 2 * EXPIRY].map(works), [[Some(true), None], [Some(false); 2]]);
+    }
+}

@@ -1,0 +1,102 @@
+//! Sets up this host's part of the private networks. [`blixard_core::network`] has the invariants.
+//!
+//! ```text
+//!   tap ── bx-NAME (bridge: gateway, DHCP, DNS, NAT) ── bxvID (VXLAN) ── blixard0 (WireGuard) ── other hosts
+//! ```
+//!
+//! Each step adopts what exists, and nothing is removed at exit, so a restart interrupts no traffic.
+
+mod dns;
+mod forwarding;
+mod links;
+mod rules;
+pub mod start;
+mod tunnel;
+
+use std::collections::BTreeMap;
+use std::io;
+
+use blixard_core::network::{Directory, Endpoint};
+use blixard_core::types::{HostSlot, NetworkName};
+pub(super) use links::{host_mac, is_own};
+
+use super::link;
+use super::nft::Table;
+use super::port::Port;
+use super::tap::Taps;
+use crate::run_dir::RunDir;
+
+/// Returns the private network of a tap. A bridge that only has such a name belongs to a LAN.
+pub(super) fn network_of(taps: &Taps, tap: &str) -> Option<NetworkName> {
+    let bridge = taps.bridge(tap, None)?;
+    NetworkName::of_bridge(bridge).filter(|_| link::index(bridge).is_none() || is_own(bridge))
+}
+
+/// Remembers the input of the last step that has succeeded.
+#[derive(Default)]
+struct Applied(Option<String>);
+
+impl Applied {
+    /// Runs `step` unless it has already succeeded with this input.
+    fn sync(&mut self, input: String, step: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
+        if self.0.as_ref() != Some(&input) {
+            self.0 = None;
+            step(&input)?;
+            self.0 = Some(input);
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct PrivateNetworks {
+    pub table: Table,
+    /// `None` if the host does not take part.
+    tunnel: Option<tunnel::Tunnel>,
+    forwarding: forwarding::Forwarding,
+    dns: dns::Dns,
+}
+
+impl PrivateNetworks {
+    pub fn new(run_dir: &RunDir, port: Option<u16>) -> io::Result<Self> {
+        Ok(Self {
+            table: Table::new("inet"),
+            tunnel: port.map(|port| tunnel::Tunnel::new(run_dir, port)).transpose()?,
+            forwarding: forwarding::Forwarding::default(),
+            dns: dns::Dns::new(run_dir),
+        })
+    }
+
+    pub fn endpoint(&self) -> Option<Endpoint> {
+        self.tunnel.as_ref().map(|tunnel| tunnel.endpoint)
+    }
+
+    /// Removes the networks that this host must not create from `directory`, and returns the reasons.
+    pub fn refuse(&self, directory: &mut Directory) -> BTreeMap<NetworkName, String> {
+        let refusals = directory.networks.iter().filter_map(|(name, network)| {
+            let why = if self.tunnel.is_none() {
+                "services.blixard.tunnel.enable is not set".to_owned()
+            } else if directory.slot.is_none() {
+                format!("{} other hosts have private networks, which is the limit", HostSlot::COUNT)
+            } else {
+                links::conflict(name, network.settings.subnet, directory)?
+            };
+            Some((name.clone(), why))
+        });
+        let refusals: BTreeMap<_, _> = refusals.collect();
+        directory.networks.retain(|name, _| !refusals.contains_key(name));
+        refusals
+    }
+
+    /// Creates the networks of `directory`, and removes all others. No link exists without its rules.
+    pub fn sync(&mut self, directory: &Directory, ports: &[Port<'_>]) -> io::Result<()> {
+        let wanted = links::wanted(directory);
+        links::remove_others(&wanted)?;
+        self.table.sync(rules::table(directory))?;
+        wanted.iter().try_for_each(links::Link::sync)?;
+        if let Some(tunnel) = self.tunnel.as_mut().filter(|_| !wanted.is_empty()) {
+            tunnel.sync(directory)?;
+        }
+        self.forwarding.sync(directory)?;
+        self.dns.sync(directory, ports)
+    }
+}

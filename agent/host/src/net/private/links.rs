@@ -1,0 +1,165 @@
+//! The tunnel's link, and the bridge and the VXLAN link of each private network.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::io;
+use std::net::Ipv4Addr;
+use std::process::Command;
+
+use blixard_core::network::{Directory, VXLAN_OVERHEAD, VXLAN_PORT};
+use blixard_core::types::{HostSlot, NetworkName, Subnet};
+use blixard_sys::program::run_tool;
+use if_addrs::IfAddr;
+
+use crate::files::names_in;
+use crate::net::link;
+use crate::net::tap::SYS_CLASS_NET;
+
+pub const TUNNEL: &str = "blixard0";
+/// The link group that marks these links. No link of another group is removed.
+const GROUP: u32 = 7425;
+
+pub fn is_own(link: &str) -> bool {
+    link::attribute(link, "netdev_group") == Some(GROUP)
+}
+
+pub fn vxlan(subnet: Subnet) -> String {
+    format!("bxv{}", subnet.vni())
+}
+
+/// Returns the MAC address of a host's bridges.
+pub fn host_mac(slot: HostSlot) -> String {
+    format!("06:b1:78:00:00:{:02x}", slot.0)
+}
+
+/// A link as it should be.
+#[derive(Default)]
+pub struct Link {
+    name: String,
+    /// The arguments of `ip link add` after `type`.
+    kind: String,
+    mtu: u16,
+    mac: Option<String>,
+    master: Option<String>,
+    /// The first is the source of what the host sends.
+    addresses: Vec<(Ipv4Addr, u8)>,
+}
+
+/// Returns the links in the order of their creation.
+pub fn wanted(directory: &Directory) -> Vec<Link> {
+    let Some((slot, largest_mtu)) = directory.slot.zip(directory.largest_mtu()) else { return Vec::new() };
+    let mut links = vec![Link {
+        name: TUNNEL.to_owned(),
+        kind: "wireguard".to_owned(),
+        mtu: largest_mtu + VXLAN_OVERHEAD,
+        addresses: vec![(slot.tunnel_ip(), 24)],
+        ..Link::default()
+    }];
+    for (name, network) in &directory.networks {
+        let subnet = network.settings.subnet;
+        links.push(Link {
+            name: name.bridge(),
+            kind: "bridge forward_delay 0 mcast_snooping 0".to_owned(),
+            mtu: network.settings.mtu,
+            mac: Some(host_mac(slot)),
+            master: None,
+            addresses: vec![(subnet.host(slot), subnet.prefix()), (subnet.gateway(), 32)],
+        });
+        links.push(Link {
+            name: vxlan(subnet),
+            // No task, and no guest with user networking, can send from these ports.
+            kind: format!("vxlan id {} srcport 512 1023 dstport {VXLAN_PORT}", subnet.vni()),
+            mtu: network.settings.mtu,
+            master: Some(name.bridge()),
+            ..Link::default()
+        });
+    }
+    links
+}
+
+/// Returns what a new network would break on this host. One that exists is never removed for a later conflict.
+pub fn conflict(name: &NetworkName, subnet: Subnet, directory: &Directory) -> Option<String> {
+    let bridge = name.bridge();
+    if link::index(&bridge).is_some() && !is_own(&bridge) {
+        return Some(format!("another program has created a link named {bridge}"));
+    }
+    let all = addresses().ok()?;
+    if all.iter().any(|(link, ip, prefix)| *link == bridge && *prefix == subnet.prefix() && subnet.overlaps(*ip, 32)) {
+        return None;
+    }
+    let local = all.into_iter().find(|(link, ip, prefix)| subnet.overlaps(*ip, *prefix) && !is_own(link));
+    let peer = directory.peers.values().filter_map(|peer| peer.address.ip()).find(|ip| subnet.contains(*ip));
+    let other = local.map(|(link, ip, prefix)| format!("{ip}/{prefix} on {link}"));
+    let other = other.or(peer.map(|ip| format!("the host {ip}"))).or_else(|| route_within(subnet))?;
+    Some(format!("its subnet {subnet} overlaps {other}"))
+}
+
+/// Describes a route whose gateway or destination is in `subnet`. A host with a /32 address has its gateway in no subnet.
+fn route_within(subnet: Subnet) -> Option<String> {
+    let table = std::fs::read_to_string("/proc/net/route").ok()?;
+    table.lines().find_map(|line| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let address =
+            |column: usize| Some(Ipv4Addr::from(u32::from_str_radix(fields.get(column)?, 16).ok()?.to_ne_bytes()));
+        let [destination, gateway, mask] = [address(1)?, address(2)?, address(7)?];
+        let used = [gateway]
+            .into_iter()
+            .chain((mask >= subnet.netmask()).then_some(destination))
+            .find(|ip| subnet.overlaps(*ip, 32))?;
+        (!is_own(fields[0])).then(|| format!("{used} in a route on {}", fields[0]))
+    })
+}
+
+/// Returns each IPv4 address of this host, with its link and its prefix length.
+fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
+    let all = if_addrs::get_if_addrs()?.into_iter();
+    Ok(all
+        .filter_map(
+            |link| if let IfAddr::V4(own) = link.addr { Some((link.name, own.ip, own.prefixlen)) } else { None },
+        )
+        .collect())
+}
+
+pub fn remove_others(wanted: &[Link]) -> io::Result<()> {
+    for name in names_in(SYS_CLASS_NET.as_ref())? {
+        if is_own(&name) && wanted.iter().all(|link| link.name != name) {
+            run_tool(Command::new("ip").args(["link", "delete", "dev", &name]), "")?;
+        }
+    }
+    Ok(())
+}
+
+impl Link {
+    /// Creates or corrects the link. It changes nothing that is right, because each change wakes the tap service.
+    pub fn sync(&self) -> io::Result<()> {
+        let Self { name, kind, mtu, .. } = self;
+        let mac = self.mac.as_ref().map(|mac| format!("address {mac}")).unwrap_or_default();
+        let master = self.master.as_ref().map(|bridge| format!("master {bridge}")).unwrap_or_default();
+        let mut batch = String::new();
+        if link::index(name).is_none() {
+            _ = writeln!(batch, "link add name {name} group {GROUP} {mac} type {kind}");
+        }
+        if !self.is_configured() {
+            _ = writeln!(batch, "link set dev {name} group {GROUP} mtu {mtu} {mac} {master} up");
+        }
+        let present: BTreeSet<_> =
+            addresses()?.into_iter().filter(|(link, ..)| link == name).map(|(_, ip, prefix)| (ip, prefix)).collect();
+        if present != self.addresses.iter().copied().collect() {
+            batch.extend(present.iter().map(|(ip, prefix)| format!("address delete {ip}/{prefix} dev {name}\n")));
+            batch.extend(self.addresses.iter().map(|(ip, prefix)| format!("address add {ip}/{prefix} dev {name}\n")));
+        }
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let result = run_tool(Command::new("ip").args(["-batch", "-"]), &batch);
+        result.map(drop).map_err(|error| io::Error::other(format!("cannot set up {name} ({kind}): {error}")))
+    }
+
+    fn is_configured(&self) -> bool {
+        is_own(&self.name)
+            && link::is_up(&self.name)
+            && link::attribute(&self.name, "mtu") == Some(self.mtu)
+            && link::attribute(&self.name, "master/ifindex") == self.master.as_deref().and_then(link::index)
+            && (self.mac.is_none() || link::attribute(&self.name, "address") == self.mac)
+    }
+}

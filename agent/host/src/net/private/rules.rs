@@ -1,0 +1,94 @@
+//! The rules of the table `inet blixard`: what the guests of private networks reach through their gateway.
+//!
+//! An `accept` here does not override the host's own firewall, which `modules/host/tunnel.nix` opens.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use blixard_core::network::{Directory, Network, VXLAN_PORT};
+use blixard_core::types::{AddressRange, HostSlot, NetworkName};
+
+use super::links::TUNNEL;
+use crate::net::nft;
+
+pub fn table(directory: &Directory) -> String {
+    if directory.networks.is_empty() {
+        return String::new();
+    }
+    let peers = directory.peers.values().filter_map(|peer| peer.address.ip());
+    let hosts: BTreeSet<_> = directory.host_addresses.keys().copied().chain(peers).filter(IpAddr::is_ipv4).collect();
+    let subnets = directory.networks.values().map(|network| network.settings.subnet);
+    let mut text = nft::set("hosts", "ipv4_addr", hosts) + &nft::set("subnets", "ipv4_addr; flags interval", subnets);
+    // VXLAN listens on all interfaces, and would follow the default route while the tunnel is down.
+    _ = writeln!(
+        text,
+        "chain prerouting {{
+            type filter hook prerouting priority raw;
+            iifname {TUNNEL} notrack
+        }}
+        chain output {{
+            type filter hook output priority raw;
+            oifname {TUNNEL} notrack accept
+            ip daddr {tunnel_subnet} oif != lo drop
+        }}
+        chain input {{
+            type filter hook input priority filter;
+            iifname {TUNNEL} udp sport < 1024 accept
+            udp dport {VXLAN_PORT} drop
+            iifname {{ lo, {TUNNEL} }} accept
+            ip daddr {tunnel_subnet} drop
+        }}
+        chain forward {{
+            type filter hook forward priority filter;
+            iifname {TUNNEL} drop
+            oifname {TUNNEL} drop
+        }}
+        chain postrouting {{
+            type nat hook postrouting priority srcnat;
+        }}",
+        tunnel_subnet = HostSlot::TUNNEL_SUBNET,
+    );
+    text.extend(directory.networks.iter().map(|(name, network)| of_network(name, network)));
+    text
+}
+
+/// Appends to the chains. With `br_netfilter`, frames between guests pass them too. These are not tracked, because that
+/// state would stay behind in a migration. Providers serve a host's credentials at a link-local address.
+fn of_network(name: &NetworkName, Network { settings, .. }: &Network) -> String {
+    let bridge = format!("\"{}\"", name.bridge());
+    let subnet = settings.subnet;
+    let AddressRange { first, last, .. } = subnet.instances();
+    format!(
+        "chain prerouting {{
+            iifname {bridge} ip daddr {first}-{last} notrack
+        }}
+        chain input {{
+            iifname {bridge} ct state established, related accept
+            iifname {bridge} ip protocol udp udp dport 67 accept
+            iifname {bridge} ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 accept
+            iifname {bridge} ip daddr {subnet} icmp type echo-request accept
+            iifname {bridge} drop
+            ip daddr {subnet} drop
+        }}
+        chain forward {{
+            iifname {bridge} oifname {bridge} accept
+            iifname {bridge} ip daddr @subnets drop
+            iifname {bridge} ct direction reply accept
+            iifname {bridge} ct original ip daddr @hosts drop
+            iifname {bridge} ct original ip daddr @subnets drop
+            iifname {bridge} ip daddr 169.254.0.0/16 drop
+            iifname {bridge} ct state invalid, untracked drop
+            iifname {bridge} {outside}
+            oifname {bridge} ip saddr @subnets drop
+            oifname {bridge} ct state established, related accept
+            oifname {bridge} ct status dnat accept
+            oifname {bridge} drop
+        }}
+        chain postrouting {{
+            ip saddr {first}-{last} oifname != {bridge} masquerade
+        }}\n",
+        gateway = subnet.gateway(),
+        outside = if settings.nat { "accept" } else { "reject" },
+    )
+}

@@ -1,0 +1,180 @@
+# Tests what private networks add to guests and hosts, and what the build refuses. Fails with the cases whose result differs.
+{
+  lib,
+  pkgs,
+  runCommand,
+  # microvm.nix's source
+  microvm,
+}:
+let
+  base = {
+    networking.hostName = "alpha";
+    system.stateVersion = "26.05";
+    services.blixard = {
+      inherit microvm;
+      enable = true;
+      openFirewall = lib.mkDefault true;
+      clusterSecretFile = "/run/secrets/blixard";
+      settings.cluster.servers = [
+        "alpha@10.0.0.1:7420"
+        "beta@10.0.1.1:7420"
+      ];
+      networks.backend.private.subnet = "10.80.0.0/24";
+      vms = { };
+    };
+  };
+  alone =
+    blixard:
+    import ./alone.nix { inherit lib pkgs; } {
+      imports = [ base ];
+      services = { inherit blixard; };
+    };
+  nixos =
+    module:
+    (import (pkgs.path + "/nixos/lib/eval-config.nix") {
+      inherit lib pkgs;
+      system = null;
+      modules = [
+        ../../modules
+        base
+        module
+      ];
+    }).config;
+
+  case = expected: expr: { inherit expected expr; };
+  # Each refusal of the module must contain one of these texts, and each text must be in one.
+  refuses =
+    texts: host:
+    let
+      failed = map (each: each.message) (lib.filter (each: !each.assertion) host.assertions);
+      known = message: lib.findFirst (text: lib.hasInfix text message) message texts;
+    in
+    case (lib.naturalSort texts) (
+      lib.naturalSort (lib.unique (map known (lib.filter (lib.hasPrefix "services.blixard") failed)))
+    );
+
+  hypervisors = [
+    "cloud-hypervisor"
+    "firecracker"
+    "qemu"
+  ];
+  attached = alone {
+    networks.default = {
+      addresses = [ "10.0.0.100-10.0.0.199/24" ];
+      gateway = [ "10.0.0.254" ];
+      antiSpoofing = true;
+    };
+    vms =
+      lib.genAttrs hypervisors (hypervisor: {
+        network = "backend";
+        config.microvm = { inherit hypervisor; };
+        config.system = base.system;
+      })
+      // {
+        static = {
+          network = "backend";
+          config = {
+            microvm.interfaces = [
+              {
+                type = "tap";
+                id = "vm-static";
+                mac = "02:00:00:00:00:10";
+              }
+            ];
+            inherit (base) system;
+            systemd.network.networks."10-lan".matchConfig.Type = "ether";
+          };
+        };
+      };
+  };
+  inherit (attached.services.blixard.rendered) manifest;
+  guest = attached.services.blixard.vms.static.evaluated.config;
+  withNftables = nixos {
+    networking.nftables.enable = true;
+    networking.firewall.filterForward = true;
+  };
+
+  failures = lib.runTests {
+    testOneLineAttachesAnyGuest = case (lib.replicate 4 "backend network:backend") (
+      lib.mapAttrsToList (
+        _: vm: builtins.deepSeq vm.runners (toString (vm.addresses ++ vm.needs))
+      ) manifest.vms
+    );
+    testTheseGuestsAreAccepted = refuses [ ] attached;
+    testTheOwnInterfaceStaysFirst = case [ null "bx-backend" ] (
+      map (interface: interface.bridge) guest.microvm.interfaces
+    );
+    testTheGuestGetsItsSettings = case [ ] (
+      lib.subtractLists (lib.splitString "\n" guest.environment.etc."blixard/network-0".text) [
+        "DNS=10.80.0.1"
+        "Gateway=10.80.0.1"
+        "MTUBytes=1370"
+      ]
+    );
+    testAntiSpoofingKnowsTheGateway = case { default = [ "10.0.0.254" ]; } manifest.antiSpoofing;
+    testAnImageNeedsNoLan = case [ "bx-backend" ] (
+      map (interface: interface.bridge)
+        (alone {
+          vms.appliance = {
+            image = { };
+            network = "backend";
+          };
+        }).services.blixard.vms.appliance.image.interfaces
+    );
+    testFaultyNetworks =
+      refuses
+        [
+          "overlaps the network"
+          "not a valid name"
+          "has no effect"
+          "no private network \"typo\""
+          "for a LAN"
+        ]
+        (alone {
+          networks = {
+            wide.private.subnet = "10.80.0.0/16";
+            "Has.Dots".private.subnet = "10.81.0.0/24";
+            backend.dns = [ "10.0.0.254" ];
+            empty = { };
+          };
+          vms.web = {
+            network = "typo";
+            config = { };
+          };
+        });
+    testFaultyHost =
+      refuses
+        [
+          "blocks UDP port 7425"
+          "flushRuleset"
+          "ip_forward is off"
+          "overlaps 10.0.1.1:7420"
+          "overlaps 10.80.0.1,"
+          "services.dnsmasq"
+        ]
+        (nixos {
+          services.blixard.openFirewall = false;
+          services.blixard.networks.clash.private.subnet = "10.0.1.0/24";
+          networking.nftables.enable = true;
+          networking.nftables.flushRuleset = true;
+          networking.defaultGateway = "10.80.0.1";
+          services.dnsmasq.enable = true;
+          boot.kernel.sysctl."net.ipv4.ip_forward" = 0;
+        });
+    testAFilteringHostIsAccepted = refuses [ ] withNftables;
+    testDhcpcdCanConfigureTheResolver = case true (
+      withNftables.services.resolved.enable && withNftables.security.polkit.enable
+    );
+    testALocalResolverStays =
+      case false
+        (nixos { services.unbound.enable = true; }).services.resolved.enable;
+    testItForwardsForTheGuests = case true (
+      withNftables.boot.kernel.sysctl."net.ipv4.conf.all.forwarding"
+      && lib.hasInfix "bx-*" withNftables.networking.firewall.extraForwardRules
+    );
+  };
+in
+if failures == [ ] then
+  runCommand "private-networks" { } "touch $out"
+else
+  throw (builtins.toJSON failures)
