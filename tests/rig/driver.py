@@ -29,6 +29,8 @@ from store import MOBILE, store, within_limit
 from takeover import BY_HAND, Takeover, boot_by_hand, http_get
 
 SCENARIO_TIMEOUT = 240
+# Benchmark → the scenario whose hosts it uses, instead of those in tests/measure.
+OTHER_HOSTS = {"directory": "tunnels_follow_their_hosts", "tunnel": "a_tunnel_uses_the_kernels_wireguard"}
 PRELUDE = TESTS / "prelude.py"
 
 
@@ -37,7 +39,7 @@ def prepare(scenarios: Sequence[str] = ()) -> None:
     scripts = [script(name) if name in claims() else MEASURED / f"{name}.py" for name in scenarios]
     if any("cloud_image" in file.read_text() for file in scripts):
         cloud_image()
-    if set(scenarios) & set(kvm_scenarios()):
+    if {OTHER_HOSTS.get(name, name) for name in scenarios} & set(kvm_scenarios()):
         boot_files()
     else:
         store(instances())
@@ -138,8 +140,10 @@ def _run_on_hosts_of(scenario: str, title: str, file: Path, agent: Path) -> bool
 
 def measure(part: str, agent: Path) -> bool:
     """Measure it, and say whether each of its gates holds."""
-    rig, report = Rig.of(MEASURED.name, agent), Report()
-    scripts = [MEASURED / "prelude.py", MEASURED / f"{part}.py"]
+    hosts_of = OTHER_HOSTS.get(part, MEASURED.name)
+    rig = KvmRig(hosts_of, agent) if hosts_of in kvm_scenarios() else Rig.of(hosts_of, agent)
+    report = Report()
+    scripts = [MEASURED / f"{name}.py" for name in ([part] if part in OTHER_HOSTS else ["prelude", part])]
     return _run(part, rig, scripts, _names(rig, MEASURED.name) | {"report": report}) and report.end()
 
 

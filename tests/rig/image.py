@@ -20,7 +20,7 @@ PACKAGES = """
     systemd systemd-sysv dbus iproute2 iputils-ping curl netcat-openbsd procps util-linux ca-certificates
     nix-bin socat busybox-static openssh-client dropbear-bin sqlite3 e2fsprogs
     fdisk qemu-utils xz-utils avahi-daemon libnss-mdns nftables rclone
-    qemu-system-x86 ovmf virtiofsd restic
+    qemu-system-x86 ovmf virtiofsd restic dnsmasq-base wireguard-tools wireguard-go systemd-resolved iperf3
 """.split()
 # QEMU is that of the backports, as new as on NixOS. SUITE's own is the oldest that can migrate guests and replicate volumes.
 # The guests have the kernel of the previous release, which needs less memory.
@@ -164,6 +164,7 @@ def _make(into: Path) -> None:
     put(root / "etc/systemd/system.conf.d/path.conf", DEFAULT_PATH)
     put(root / "usr/local/bin/systemd-run", SYSTEMD_RUN, 0o755)
     programs.link_programs(root)
+    (root / "usr/bin/dnsmasq").symlink_to("../sbin/dnsmasq")
     (root / "usr/bin/virtiofsd").symlink_to("../libexec/virtiofsd")
     for name in ("CODE", "VARS"):
         (root / UEFI_FIRMWARE / f"OVMF_{name}.fd").symlink_to(f"OVMF_{name}_4M.fd")

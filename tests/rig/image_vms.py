@@ -36,6 +36,8 @@ def image_manifest(hosts: Sequence[BaseMachine], sources: Mapping[str, str]) -> 
         (runner,) = {host.succeed(" && ".join([*steps, f"nix-store --add {directory}"])).strip() for host in hosts}
         vms[name] = vm["entry"] | {"runners": [runner]}
     carried: dict[str, Any] = json.loads(hosts[0].succeed("cat /etc/blixard/manifest.json"))
+    if any("backend" in vm.get("addresses", []) for vm in vms.values()):
+        carried["privateNetworks"] = rendered["privateNetworks"]
     return carried | {"vms": vms, "networks": rendered["networks"]}
 
 

@@ -1,6 +1,7 @@
 """Changes the manifest that hosts boot with. One that a scenario applies later is outdated by the next boot of a host."""
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -15,6 +16,13 @@ def amend(hosts: Sequence[BaseMachine], vm: str, **fields: object) -> None:
         manifest = json.loads((host.root / MANIFEST).read_text())
         manifest["vms"][vm] |= fields
         (host.root / MANIFEST).write_text(json.dumps(manifest))
+
+
+def remove(hosts: Sequence[BaseMachine]) -> None:
+    """Makes the hosts declare nothing, so that they follow what the scenario applies."""
+    for host in hosts:
+        config = host.root / "etc/blixard/config.toml"
+        config.write_text(re.sub(r"\[manifest]\npath = .*", "", config.read_text()))
 
 
 @contextmanager

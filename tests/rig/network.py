@@ -7,6 +7,7 @@ Numbered as the NixOS test driver numbers its first VLAN: hosts in alphabetical 
 import itertools
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 BRIDGE = "lan"
@@ -27,6 +28,7 @@ class Network:
     """The bridge and the cables. A cable's end at the bridge has its host's name."""
 
     def __init__(self) -> None:
+        self.router: Callable[[str, int], None] | None = None  # completes `plug` for a host behind a router
         self._delays: dict[str, subprocess.Popen[bytes]] = {}
         run("ip", "-batch", "-", text=f"""
             link set lo up
@@ -56,6 +58,8 @@ class Network:
             link set br0 up
             addr add {PREFIX}{number}/24 dev br0
         """)
+        if self.router:
+            self.router(host, number)
 
     def attach_rig(self) -> None:
         """Give the rig itself an address on the network, for clients; no cut is between it and the hosts."""

@@ -12,10 +12,10 @@ PACKAGES = {
     "bzip2": "bzip2", "coreutils": "coreutils", "curl": "curl", "findutils": "findutils", "gnugrep": "grep", "gnused": "sed",
     "gzip": "gzip", "iproute2": "iproute2", "lz4": "lz4", "nftables": "nftables", "nix": "nix-bin",
     "openssh": "openssh-client", "qemu": "qemu-utils", "rclone": "rclone", "restic": "restic", "systemd": "systemd",
-    "xz": "xz-utils", "zstd": "zstd",
+    "wireguard": "wireguard-tools", "xz": "xz-utils", "zstd": "zstd",
 }
-# Debian has it in procps.
-MORE_COREUTILS = ["/usr/bin/kill"]
+# Debian has these in other packages.
+MORE_PROGRAMS = {"coreutils": ["/usr/bin/kill"], "systemd": ["/usr/bin/resolvectl"]}
 STORE_DIRECTORY = re.compile(r"/nix/store/\w{32}-([a-z0-9]+)[^/\s]*/bin")
 
 
@@ -41,6 +41,6 @@ def link_programs(root: Path) -> None:
         directory = root / DIRECTORY.lstrip("/") / name / "bin"
         directory.mkdir(parents=True)
         programs = re.findall(r"^/usr/s?bin/[^/\n]+$", listing.read_text(), re.MULTILINE)
-        programs += MORE_COREUTILS if name == "coreutils" else []
+        programs += MORE_PROGRAMS.get(name, [])
         for link, program in {directory / Path(program).name: program for program in programs}.items():
             link.symlink_to(program)

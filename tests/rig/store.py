@@ -25,7 +25,8 @@ GUEST_MEMORY_MIB = 96  # with 64 the kernel image no longer fits
 EXTRA_MEMORY_MIB = 32  # for a guest with more modules and programs
 SHARES = {"files": "/srv/files", "assets": "/nix/store"}  # VM → directory of its host that its guest has at /www/data
 # VM → its entry in microvm/workloads.nix
-MOBILE = {"cache": "mobile", "assets": "mobile", "mail": "mobileLedger", "archive": "oldestLedger"}
+MOBILE = {"cache": "mobile", "assets": "mobile", "mail": "mobileLedger", "archive": "oldestLedger",
+          "orders": "mobileDatabase"}
 WORKLOADS = {"ledger": "ledger", "vault": "ledger", "shop": "database", "disks": "counter"} | MOBILE
 
 BUILD = """

@@ -17,7 +17,8 @@ HERE = Path(__file__).resolve().parent
 # The initrd loads these. It leaves the watchdog drivers to udev, as on a physical host.
 BOOT_MODULES = ["virtio_pci", "virtio_blk", "virtio_net", "virtio_console", "virtio-rng", "crc32c", "ext4", "bridge",
                 "tun", "macvtap", "vhost_net", "vhost_vsock"]
-LATER_MODULES = ["btrfs", "i6300esb", "iTCO_wdt", "kvm_amd", "kvm_intel", "nf_tables", "nfsd", "nfsv4", "softdog", "xfs"]
+LATER_MODULES = ["btrfs", "i6300esb", "iTCO_wdt", "kvm_amd", "kvm_intel", "nf_tables", "nfsd", "nfsv4", "softdog", "xfs",
+                 "nft_chain_nat", "nft_ct", "nft_masq", "vxlan", "wireguard"]
 MASKED = ["ldconfig.service", "serial-getty@.service", "getty-static.service", "systemd-hwdb-update.service",
           "systemd-journal-catalog-update.service", "systemd-logind.service", "systemd-firstboot.service",
           "systemd-sysusers.service", "modprobe@drm.service", "modprobe@efi_pstore.service"]
@@ -77,6 +78,7 @@ def _configure(root: Path) -> None:
         (root / directory).mkdir(exist_ok=True)
     # As on NixOS.
     put(root / "etc/udev/rules.d/99-rig.rules", 'KERNEL=="kvm|vhost-net|vhost-vsock", MODE="0666"\n')
+    (root / "usr/bin/dnsmasq").symlink_to("../sbin/dnsmasq")
     (root / "usr/bin/modprobe").symlink_to("kmod")
     # udev's loading of the KVM driver races with the agent's start. Here it always loses.
     put(root / "etc/udev/rules.d/10-rig.rules", 'SUBSYSTEM=="cpu", ENV{MODALIAS}=""\n')

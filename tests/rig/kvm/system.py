@@ -14,6 +14,7 @@ PACKAGES = [
     "btrfs-progs", "busybox-static", "curl", "dbus", "dropbear-bin", "e2fsprogs", "iproute2", "kmod", "linux-image-amd64",
     "mount", "netcat-openbsd", "nfs-kernel-server", "nftables", "nix-bin", "openssh-client", "passwd", "procps",
     "qemu-system-x86", "qemu-utils", "socat", "sqlite3", "systemd-sysv", "tiny-initramfs", "udev", "xfsprogs",
+    "dnsmasq-base", "iperf3", "iputils-ping", "wireguard-tools",
 ]
 UNUSED_DRIVERS = ["gpu", "iio", "infiniband", "media", "net/ethernet", "net/wireless", "scsi", "staging", "usb"]
 EXCLUDED = ["/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/man/*", "*/kernel/sound/*",

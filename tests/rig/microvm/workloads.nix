@@ -64,6 +64,26 @@ let
       backends = portBackend "pulse";
       migrates = true;
     };
+
+  # Serves an SQLite database on an ext4 volume at /cgi-bin/sql.
+  database = {
+    install = ''
+      ${addModules "ext4-modules"}
+      cp ${sqlite}/bin/.sqlite3 root/bin/sqlite3
+      cp -f ${sqlite}/lib/* root/lib
+      ${addProgram "sql" ./guest/sql}
+      ${addProgram "workload" ./guest/database}
+    '';
+    devices = drive "data";
+    backends = _: "";
+    createVolumes = ''
+      if [ ! -e data.img ]; then
+        ${truncate 32 "data"}
+        ${part "mke2fs"}/bin/mke2fs -q -t ext4 -E lazy_itable_init=0 data.img
+      fi
+    '';
+    volumeList = "";
+  };
 in
 {
   none = {
@@ -104,23 +124,15 @@ in
     qemu = "oldest";
   };
 
-  # Serves an SQLite database on an ext4 volume at /cgi-bin/sql.
-  database = {
+  inherit database;
+  mobileDatabase = database // {
     install = ''
-      ${addModules "ext4-modules"}
-      cp ${sqlite}/bin/.sqlite3 root/bin/sqlite3
-      cp -f ${sqlite}/lib/* root/lib
-      ${addProgram "sql" ./guest/sql}
-      ${addProgram "workload" ./guest/database}
+      ${database.install}
+      mv root/bin/workload root/bin/database
+      ${(mobile [ ]).install}
+      echo 'exec database' >> root/bin/workload
     '';
-    devices = drive "data";
-    backends = _: "";
-    createVolumes = ''
-      if [ ! -e data.img ]; then
-        ${truncate 32 "data"}
-        ${part "mke2fs"}/bin/mke2fs -q -t ext4 -E lazy_itable_init=0 data.img
-      fi
-    '';
-    volumeList = "";
+    devices = database.devices + port;
+    inherit (mobile [ ]) backends migrates;
   };
 }

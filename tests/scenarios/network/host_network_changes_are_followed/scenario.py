@@ -21,7 +21,7 @@ def wait_for_mtus(wanted):
 
 
 def wait_for_rules():
-    wait_for("the anti-spoofing rules", lambda: alpha.succeed("nft list ruleset"), lambda rules: "!= 10.9.0.2 drop" in rules)
+    wait_for("the anti-spoofing rules", lambda: alpha.succeed("nft list ruleset"), lambda rules: "!= @own4 drop" in rules)
 
 
 def findings(check):

@@ -1,0 +1,26 @@
+"""Gives container hosts what NixOS provides for private networks: WireGuard, forwarding and systemd-resolved."""
+
+from collections.abc import Iterable
+
+from host import Host
+from image import put
+
+# The machine's kernel may lack WireGuard. The tap service adopts a link that exists.
+WIREGUARD = """[Service]
+Type=forking
+ExecStartPre=/usr/sbin/sysctl -q net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=1
+ExecStart=/usr/bin/wireguard-go blixard0
+Restart=always
+"""
+DEPENDENCIES = "[Unit]\nWants=wireguard.service systemd-resolved.service\nAfter=wireguard.service systemd-resolved.service\n"
+
+
+def prepare(hosts: Iterable[Host]) -> None:
+    """Call it before the hosts boot."""
+    for host in hosts:
+        units = host.root / "etc/systemd/system"
+        put(units / "wireguard.service", WIREGUARD)
+        put(units / "blixard-taps.service.d/tunnel.conf", DEPENDENCIES)
+        (units / "systemd-resolved.service").unlink()
+        (host.root / "etc/resolv.conf").unlink(missing_ok=True)
+        put(host.root / "etc/resolv.conf", "nameserver 127.0.0.53\n")

@@ -1,0 +1,141 @@
+"""What a guest can send on a LAN and on a private network, and what it can reach."""
+
+import manifests
+import tunnels
+from frames import NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT, arp, ndp, passed, tagged, udp
+from stand_ins import StandIn
+
+OTHER_MAC = "02:00:00:00:09:09"
+
+hosts = [alpha, beta]
+tunnels.prepare(hosts)
+manifests.remove(hosts)
+
+
+def declare(*guests, **fields):
+    apply(alpha, {"version": 1, "vms": {guest.name: guest.spec for guest in guests}} | fields)
+
+
+def boot(guest, ip=None):
+    shown = wait_for_state(alpha, f"{guest.name}-0", "running")
+    guest.boot(named(hosts, shown["node"]), ip or shown["addresses"][0])
+
+
+def wait_until_passed(guest, frames, expected):
+    wait_for(f"the rules of {guest.name}", lambda: sorted(passed(guest, frames)), lambda seen: seen == sorted(expected))
+
+
+with subtest("without any range, no guest can claim the address of a host, even of one that joins later"):
+    alpha.start()
+    wait_for_cluster([alpha])
+    typo = StandIn([alpha], "typo", None, host="alpha")
+    declare(typo)
+    boot(typo, "192.168.1.33")
+    claims = {
+        "own host": arp(typo.mac, "192.168.1.1"),
+        "ARP": arp(typo.mac, "192.168.1.2"),
+        "tagged": tagged(arp(typo.mac, "192.168.1.2")),
+        "solicitation": ndp(typo.mac, NEIGHBOUR_SOLICITATION, source="fd00::2"),
+        "advertisement": ndp(typo.mac, NEIGHBOUR_ADVERTISEMENT, target="fd00::2"),
+    }
+    wait_until_passed(typo, claims, set(claims) - {"own host"})
+    beta.succeed("ip addr add fd00::2/64 dev br0 nodad")
+    wait_for_cluster(hosts, servers=1)
+    wait_until_passed(typo, claims, [])
+    typo.wait_until_reaches("192.168.1.2")
+    problem = wait_for_problem(alpha, "host-address-claimed")
+    assert problem["message"].startswith("typo-0 has claimed the address 192.168.1."), problem
+    typo.halt()
+    follow_hint(alpha, problem, "restart")
+
+with subtest("other forgeries on a LAN are reported, dropped with the option, and allowed for a router"):
+    lan = {"networks": {"default": ["192.168.1.150-192.168.1.160/24", "fd00::100-fd00::1ff/64"]}}
+    web = StandIn(hosts, "web", "default", placement={"preferredHosts": ["beta"]})
+    declare(web, **lan)
+    boot(web)
+    run = process(web.host, "web-0")
+    always = {"own": udp(web.mac, web.ip), "static": arp(web.mac, "192.168.1.33"), "DHCP": udp(web.mac, "0.0.0.0", (68, 67)),
+              "own IPv6": ndp(web.mac, NEIGHBOUR_ADVERTISEMENT, "fd00::100", "fd00::100")}
+    never = {"host": arp(web.mac, "192.168.1.1"), "VM": arp(web.mac, "192.168.1.151"), "MAC": udp(OTHER_MAC, web.ip),
+             "IPv6 of a VM": ndp(web.mac, NEIGHBOUR_ADVERTISEMENT, "fd00::100", "fd00::101")}
+    forged = {"from a VM": udp(web.mac, "192.168.1.151"), "from a host": udp(web.mac, "192.168.1.1"),
+              "gateway": arp(web.mac, "192.168.1.254"), "lease": udp(web.mac, web.ip, (67, 68)),
+              "route": ndp(web.mac, ROUTER_ADVERTISEMENT)}
+    wait_until_passed(web, always | forged, always | forged)
+    assert "are delivered" in wait_for_problem(alpha, "spoofing-detected")["message"]
+    wait_for_health(alpha)
+    lan["antiSpoofing"] = {"default": ["192.168.1.254"]}
+    declare(web, **lan)
+    wait_until_passed(web, always | never | forged, always)
+    web.spec["router"] = True
+    declare(web, **lan)
+    wait_until_passed(web, always | never | forged, always | forged)
+    assert process(web.host, "web-0") == run
+
+with subtest("after a move, the new host's own bridge finds a guest that has sent nothing"):
+    (target,) = set(hosts) - {web.host}
+    target.succeed(f"ping -c 1 {web.ip}", f"ip neigh replace {web.ip} lladdr {web.mac} dev br0 nud permanent")
+    web.halt()
+    alpha.succeed(f"blixard vm move web-0 --to {target.name}", timeout=MAX_WAIT)
+    boot(web)
+    target.succeed(f"ping -c 1 -w 20 {web.ip}")
+    web.halt()
+
+with subtest("on a private network, a guest sends only from its own addresses, from its first frame on"):
+    private = {"privateNetworks": {"front": {"subnet": "10.80.0.0/24"}, "back": {"subnet": "10.81.0.0/24", "nat": False}}}
+    app = StandIn(hosts, "app", "front", host="beta")
+    peer = StandIn(hosts, "peer", "front", host="alpha")
+    db = StandIn(hosts, "db", "back", host="beta")
+    declare(app, peer, db, **private)
+    for guest in (db, peer, app):
+        boot(guest)
+    own = {"own ARP": arp(app.mac, app.ip), "own": udp(app.mac, app.ip)}
+    forged = {"MAC": udp(peer.mac, app.ip), "IP": udp(app.mac, peer.ip), "no IP": udp(app.mac, "0.0.0.0"),
+              "ARP": arp(app.mac, peer.ip), "gateway": arp(app.mac, "10.80.0.1"), "ARP MAC": arp(app.mac, app.ip, peer.mac),
+              "lease": udp(app.mac, app.ip, (67, 68)), "IPv6": ndp(app.mac, ROUTER_ADVERTISEMENT),
+              "tagged": tagged(udp(app.mac, peer.ip)), "tagged twice": tagged(tagged(udp(app.mac, peer.ip)))}
+    assert (seen := passed(app, own | forged)) == set(own), seen
+    app.halt()
+    beta.succeed("systemctl stop blixard-taps", "blixard vm restart app-0 --no-wait")
+    beta.wait_until_succeeds("pgrep -f '[g]ate vm app-0' && ip link show vm-app")
+    assert not is_active(beta, "app-0")
+    beta.succeed("systemctl start blixard-taps")
+    boot(app)
+
+with subtest("it reaches neither another private network nor a host's ports, and only NAT leads outside"):
+    alpha.network.attach_rig()
+    for ip in (peer.ip, "10.80.0.1", "10.80.0.254", "192.168.1.254"):
+        app.wait_until_reaches(ip)
+    db.wait_until_reaches("10.81.0.1")
+    alpha.succeed(f"ip route add {db.ip} via 192.168.1.2")
+    of_hosts = ["10.80.0.1", "10.80.0.253", "10.80.0.254", "10.81.0.1", "192.168.1.1", "192.168.1.2", "169.254.74.1"]
+    pairs = [(app, db.ip), (db, app.ip), (db, peer.ip), (db, "192.168.1.254")]
+    attempts = [app.inside(f"nc -z -w 1 {ip} 7420") for ip in of_hosts]
+    attempts += [guest.inside(f"ping -c 1 -W 1 {ip}") for guest, ip in pairs]
+    reached = beta.succeed("".join(f"{one} >&2 && echo {shlex.quote(one)} & " for one in attempts) + "wait")
+    assert reached == "", reached
+    alpha.fail(f"ping -c 1 -W 1 {db.ip}")
+
+with subtest("only root on a host can put a frame into the tunnel"):
+    routes = [(beta, "192.168.1.1", 600), (alpha, "127.0.0.1", 600),
+              (beta, "169.254.74.1", 6000), (beta, "169.254.74.1", 600)]
+    for number, (host, target, port) in enumerate(routes):
+        packet = bytes.fromhex("080000000a500000") + arp(f"02:00:00:00:09:0{number}", "10.80.0.99")
+        host.succeed(f"echo {packet.hex().upper()} | basenc --base16 --decode | socat -u - UDP4:{target}:7427,sp={port}")
+    learned = wait_for("the last frame", lambda: alpha.succeed("bridge fdb"), lambda entries: "00:09:03" in entries)
+    assert not any(f"00:09:0{number}" in learned for number in range(3)), learned
+
+with subtest("deleted links and rules return"):
+    beta.succeed("nft flush ruleset", "ip link del bx-front", f"ip link del bxv{0x0a5000}")
+    for ip in (peer.ip, "192.168.1.254"):
+        app.wait_until_reaches(ip)
+    wait_until_passed(app, own | forged, own)
+    beta.wait_until_succeeds(app.inside(f"busybox nslookup -type=a peer-0.front.internal 10.80.0.1 | grep {peer.ip}"))
+
+with subtest("a subnet that a host uses is refused there, and a removed network leaves nothing behind"):
+    beta.succeed("ip addr add 10.82.7.1/16 dev br0")
+    declare(privateNetworks={"other": {"subnet": "10.82.0.0/24"}})
+    assert "overlaps 10.82.7.1/16 on br0" in wait_for_problem(alpha, "network-unavailable")["message"]
+    beta.succeed("ip route add 203.0.113.0/24 via 10.82.0.1 dev br0 onlink", "ip addr del 10.82.7.1/16 dev br0")
+    wait_for("the route", lambda: wait_for_problem(alpha, "network-unavailable"), lambda seen: "a route" in seen["message"])
+    beta.wait_until_fails("ip link | grep bx || nft list table inet blixard || systemctl is-active blixard-dns")
