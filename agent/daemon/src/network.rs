@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::network::{Directory, Endpoint, PathFault, Tunnel};
-use blixard_core::types::{Address, NetworkName, NodeId, NodeName};
+use blixard_core::types::{Address, Need, NetworkName, NodeId, NodeName};
 use blixard_host::net::exchange::{self, Status};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_proto::api::Problem;
@@ -31,11 +31,15 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Facts {
     endpoint: Option<Endpoint>,
     faults: BTreeMap<NodeId, PathFault>,
-    /// The private networks that work. They are registered as needs that the host meets.
     networks: BTreeSet<NetworkName>,
 }
 
 impl Facts {
+    /// Returns the private networks that work, including those that no VM needs yet.
+    pub fn met_needs(&self) -> impl Iterator<Item = Need> {
+        self.networks.iter().cloned().map(Need::Network)
+    }
+
     pub fn tunnel(&self) -> Option<Box<Tunnel>> {
         Some(Box::new(Tunnel { endpoint: self.endpoint?, faults: self.faults.clone() }))
     }
@@ -78,11 +82,12 @@ pub fn spawn(
             }
         };
         let report = |faults| network.update_facts(|facts| facts.faults = faults);
+        let has_leader = || handle.read(|_, raft_status| raft_status.leader.is_some()).unwrap_or(false);
         tokio::join!(
             publish,
             network.resolve(),
             network.watch_status(&host),
-            probes::run(network.directory.subscribe(), report)
+            probes::run(network.directory.subscribe(), has_leader, report)
         );
     });
     outputs

@@ -12,5 +12,6 @@ mod mdns;
 mod nft;
 mod port;
 pub mod private;
+mod routes;
 pub mod ruleset;
 pub mod tap;

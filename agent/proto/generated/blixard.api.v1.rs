@@ -2298,6 +2298,9 @@ pub struct HostNetwork {
     /// The macvtap links on which the host has IPv6 enabled.
     #[prost(string, repeated, tag = "3")]
     pub ipv6_macvtaps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The nftables tables that drop by default, and have no exemption for the bridges of private networks.
+    #[prost(string, repeated, tag = "4")]
+    pub private_filters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bridge {

@@ -32,6 +32,11 @@ async fn with_vms() -> (Fixture, String) {
     fixture.ok(&["apply", &fixture.manifest(&[("db", r#", "diskMiB": 1"#)])]);
     fixture.ok(&["vm", "create", "mine", "--runner", &runner("mine"), "--vcpus", "1", "--memory", "1", "--no-kvm"]);
     fixture.agent.wait_until_healthy().await;
+    wait_for("the host to examine the runners", async || {
+        let plan = fixture.run(&["vm", "move", "db-0", "--to", "alpha", "--abandon-volumes", "--dry-run"]).2;
+        if plan.contains("unknown:") { Err(plan) } else { Ok(()) }
+    })
+    .await;
     let empty = fixture.manifest(&[]);
     (fixture, empty)
 }

@@ -95,7 +95,7 @@ impl fmt::Display for Difference {
                 f.write_str(if before.subnet == after.subnet {
                     ""
                 } else {
-                    "; its VMs are disconnected until they restart"
+                    "; VMs whose address no longer fits are disconnected until they restart"
                 })
             }
             Self::PrivateNetwork(name, [_, None]) => write!(f, "remove network {name}"),

@@ -63,6 +63,7 @@ pub enum Violation {
     OverlappingNetwork(String),
     NetworkNameTaken,
     Mtu(u16),
+    SubnetContainsHost(NodeName),
 }
 
 impl Violation {
@@ -128,6 +129,7 @@ impl fmt::Display for Violation {
             Self::OverlappingNetwork(other) => write!(f, "overlaps network {other:?}; choose another subnet"),
             Self::NetworkNameTaken => f.write_str("a LAN has this name; choose another"),
             Self::Mtu(mtu) => write!(f, "must be from {MIN_MTU} to {MAX_MTU}, not {mtu}"),
+            Self::SubnetContainsHost(host) => write!(f, "contains the address of host {host}; choose another subnet"),
             Self::Rule(violation) => violation.fmt(f),
             Self::DiskLimitsNeedQemu(hypervisor) => write!(f, "disk limits require QEMU, but the VM uses {hypervisor}"),
         }

@@ -11,6 +11,8 @@ const NARROW_ROUNDS: u32 = 6;
 /// The MTUs that are tried on a narrow path are this far apart, from what Ethernet carries downwards.
 const MTU_STEP: usize = 10;
 const ETHERNET_MTU: u16 = 1390;
+/// The full probes in each round of a search. With one among many smaller ones, a lossy path would seem narrow.
+const FULL_PROBES: usize = 8;
 
 /// The state of one path. Each size is given as the MTU of a guest.
 #[derive(Default)]
@@ -30,9 +32,12 @@ impl PathMonitor {
 
     /// Returns the sizes of the next round's probes, the largest first.
     pub fn sizes(&self, mtu: u16) -> Vec<u16> {
+        if self.narrow_rounds == 0 {
+            return vec![mtu, MIN_MTU];
+        }
         let steps = (MIN_MTU..=ETHERNET_MTU).rev().step_by(MTU_STEP);
-        let is_searching = self.narrow_rounds > 0 && self.silent_rounds == 0;
-        [mtu].into_iter().chain(steps.filter(|size| is_searching && *size < mtu)).chain([MIN_MTU]).collect()
+        let steps = steps.filter(|size| self.silent_rounds == 0 && *size < mtu);
+        [mtu; FULL_PROBES].into_iter().chain(steps).chain([MIN_MTU]).collect()
     }
 
     /// Ends a round, given its largest reply.
@@ -80,6 +85,15 @@ mod tests {
     #[test]
     fn lost_probes_are_no_fault() {
         assert_eq!(verdicts(None, &[(0, 11), (600, 3), (0, 11), (1370, 1)].repeat(9)), [None]);
+    }
+
+    #[test]
+    fn a_path_that_loses_most_probes_is_not_narrow() {
+        let mut monitor = PathMonitor::default();
+        for _ in 0..60 {
+            monitor.record(1370, monitor.sizes(1370).into_iter().skip(1).step_by(3).max());
+            assert_eq!(monitor.fault, None);
+        }
     }
 
     #[test]

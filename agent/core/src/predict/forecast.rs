@@ -187,7 +187,10 @@ impl Forecast {
     /// # Errors
     /// The manifest would be refused.
     pub fn apply(&mut self, manifest: Manifest) -> Result<BTreeSet<Need>, ForecastError> {
-        let checked = self.state.needs().clone();
+        let mut checked = self.state.needs().clone();
+        // An earlier version of a VM may need a network that no host has tried to set up, because it is not declared.
+        checked
+            .retain(|need| !matches!(need, Need::Network(name) if !self.state.private_networks().contains_key(name)));
         self.execute(Command::RaiseLevel { level: Level::NEWEST });
         self.require(Command::OfferManifest { manifest, from: ManifestOrigin::User(String::new()) })?;
         let unchecked = self.state.needs() - &checked;

@@ -72,6 +72,7 @@ impl fmt::Display for PlannedChange {
 /// Returns why the manifest would be rejected.
 pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Refusal> {
     state.check_owners(manifest)?;
+    state.check_subnets(manifest)?;
     let state = &CachedState::new(state);
     let mut planned = Vec::new();
     let mut add = |instance: &InstanceId, action, why: String| {
@@ -112,6 +113,8 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
             add(&id, if has_runner { PlannedAction::Update } else { PlannedAction::Restart }, differences());
         } else if state.rules(&id.vm) != spec.placement.as_deref() {
             add(&id, PlannedAction::Update, VmDifference::PlacementRules.to_string());
+        } else if state.desired_spec(&id).is_some_and(|before| before.router != spec.router) {
+            add(&id, PlannedAction::Update, differences());
         }
     }
     for id in state.instances().keys() {

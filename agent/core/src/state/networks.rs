@@ -1,12 +1,13 @@
 //! The hosts' tunnels, and the [`Directory`] of each host.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::rows::Dirty;
 use super::{Node, State};
-use crate::manifest::PrivateNetworks;
+use crate::manifest::{Manifest, PrivateNetworks, Violation};
 use crate::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
+use crate::refusal::Refusal;
 use crate::types::{HostSlot, Need, NetworkName, NodeId, Subnet};
 
 impl State {
@@ -33,6 +34,18 @@ impl State {
     /// Returns a host whose cluster address is in `subnet`. Creating that network would cut the host off.
     pub fn host_within(&self, subnet: Subnet) -> Option<&Node> {
         self.nodes.values().find(|node| node.address.ip().is_some_and(|ip| subnet.contains(ip)))
+    }
+
+    /// Refuses a new subnet that contains a host. One that a host has joined later must not block other changes.
+    pub(crate) fn check_subnets(&self, manifest: &Manifest) -> Result<(), Refusal> {
+        for (name, network) in &manifest.private_networks {
+            let is_new = self.private_networks().get(name).is_none_or(|known| known.subnet != network.subnet);
+            if is_new && let Some(host) = self.host_within(network.subnet) {
+                let reason = Violation::SubnetContainsHost(host.name.clone());
+                return Err(Refusal::InvalidManifest { path: format!("privateNetworks.{name}.subnet"), reason });
+            }
+        }
+        Ok(())
     }
 
     /// A host without one has no tunnel yet, or reports a fault of its own.
@@ -65,6 +78,13 @@ impl State {
         worst
     }
 
+    /// Returns the hosts to which the tunnel of `node` loses packets.
+    pub fn broken_tunnels(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
+        let broken =
+            self.path_faults().into_iter().filter(move |(pair, fault)| pair.contains(&node) && fault.loses_packets());
+        broken.flat_map(|(pair, _)| pair).filter(move |end| *end != node)
+    }
+
     /// Returns a host that `node` cannot reach through the tunnel, if private networks should avoid `node` for that.
     ///
     /// Hosts are excluded until the rest all reach each other: first those with the most faults, then those with the
@@ -90,15 +110,16 @@ impl State {
         if let Some(received) = &self.received_directory {
             return Directory::clone(received);
         }
-        let mut guests = self.placed_on(node).chain(self.migrations_on(node)).map(|id| &id.vm).peekable();
+        let guests: BTreeSet<_> = self.placed_on(node).chain(self.migrations_on(node)).map(|id| &id.vm).collect();
         let has_tunnel = self.tunnel(node).is_some();
-        if guests.peek().is_none() && !has_tunnel {
+        if guests.is_empty() && !has_tunnel {
             return Directory::default();
         }
-        let routers =
-            guests.filter(|name| self.vms.get(*name).is_some_and(|vm| vm.level() >= SINCE && vm.value().spec.router));
+        let routers = guests
+            .into_iter()
+            .filter(|name| self.vms.get(*name).is_some_and(|vm| vm.level() >= SINCE && vm.value().spec.router));
         let hosts = self.reserved_addresses().hosts.into_iter();
-        let networks = if has_tunnel { self.usable_networks() } else { BTreeMap::new() };
+        let networks = if has_tunnel { self.networks_with_instances() } else { BTreeMap::new() };
         let others = self.nodes.keys().filter(|other| **other != node && !networks.is_empty());
         Directory {
             host_addresses: hosts.map(|(ip, owner)| (ip, self.nodes[&owner].name.clone())).collect(),
@@ -121,7 +142,7 @@ impl State {
         })
     }
 
-    fn usable_networks(&self) -> BTreeMap<NetworkName, Network> {
+    fn networks_with_instances(&self) -> BTreeMap<NetworkName, Network> {
         let declared = self.private_networks().iter();
         let mut networks: BTreeMap<_, _> = declared
             .map(|(name, &settings)| (name.clone(), Network { settings, instances: BTreeMap::new() }))
@@ -134,9 +155,6 @@ impl State {
                 }
             }
         }
-        // A host that joins later takes no network from the instances that use it.
-        networks
-            .retain(|_, network| !network.instances.is_empty() || self.host_within(network.settings.subnet).is_none());
         networks
     }
 

@@ -65,6 +65,7 @@ fn violations() -> Vec<Violation> {
         Violation::OverlappingNetwork("a".to_owned()),
         Violation::NetworkNameTaken,
         Violation::Mtu(100),
+        Violation::SubnetContainsHost(parse("a")),
     ]
 }
 

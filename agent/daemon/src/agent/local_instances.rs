@@ -146,6 +146,7 @@ fn examine(
         ruleset_fault: listing.as_ref().err().map(|error| format!("blixard-taps.service: {error}")).unwrap_or_default(),
         unguarded_taps: taps,
         ipv6_macvtaps: devices::ipv6_macvtaps(classes, sysctls),
+        private_filters: rules.private_filters(),
     };
     let bridge = |name: String| {
         let found = devices::bridge(classes, &name);

@@ -44,7 +44,7 @@ pub fn antispoofing(host: &Host, _: &Cluster) -> Vec<Verdict> {
     or_ok(finding.into_iter(), "no tap lacks its anti-spoofing rules")
 }
 
-pub fn private(Host { node, .. }: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn private(Host { node, facts, .. }: &Host, _: &Cluster) -> Vec<Verdict> {
     let networks = node.networks.iter().map(|proto::Attachment { network, addresses, .. }| match addresses.first() {
         Some(address) => ok(format!("has the address {address} in the private network {network}")),
         None => warning(
@@ -56,7 +56,14 @@ pub fn private(Host { node, .. }: &Host, _: &Cluster) -> Vec<Verdict> {
         .broken_tunnels
         .iter()
         .map(|peer| fault(format!("the tunnel to {peer} loses packets"), "see `blixard status`"));
-    or_ok(networks.chain(tunnels), "no private network is declared")
+    let tables = facts.network.iter().filter(|_| !node.networks.is_empty()).flat_map(|found| &found.private_filters);
+    let filters = tables.map(|table| {
+        warning(
+            format!("table {table} drops packets by default, and has no rule for private networks"),
+            "accept the input and the forwarding of the interfaces bx-* there; Blixard filters them itself",
+        )
+    });
+    or_ok(networks.chain(tunnels).chain(filters), "no private network is declared")
 }
 
 pub fn macvtap(host: &Host, _: &Cluster) -> Vec<Verdict> {

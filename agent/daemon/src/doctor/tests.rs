@@ -71,6 +71,12 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
         ("firewall", Warning, |host| host.facts.bridges[0].reverse_path_filters.push("ip mangle".to_owned())),
         ("firewall", Warning, |host| host.facts.network.as_mut().unwrap().ruleset_fault.push('x')),
         ("antispoofing", Fault, |host| host.facts.network.as_mut().unwrap().unguarded_taps.push("vm".to_owned())),
+        ("networks", Warning, |host| {
+            host.node
+                .networks
+                .push(proto::Attachment { addresses: vec!["10.80.0.254/24".to_owned()], ..<_>::default() });
+            host.facts.network.as_mut().unwrap().private_filters.push("ip filter".to_owned());
+        }),
         ("macvtap", Warning, |host| host.facts.network.as_mut().unwrap().ipv6_macvtaps.push("vm".to_owned())),
         ("fsync", Warning, |host| host.facts.fsync_us[0] = 30_000),
         ("fsync", Fault, |host| host.facts.fsync_fault.push('x')),

@@ -23,8 +23,12 @@ const BUFFER_BYTES: usize = MAX_MTU as usize + EXTRA_BYTES;
 /// The bytes that the tunnel adds over IPv4 and over IPv6.
 const TUNNEL_OVERHEAD: [u16; 2] = [60, 80];
 
-/// Calls `report` with the faults after each round.
-pub async fn run(mut directory: watch::Receiver<Directory>, report: impl Fn(BTreeMap<NodeId, PathFault>)) {
+/// Calls `report` with the faults after each round. Without a leader, silence may only mean that a peer's agent is down.
+pub async fn run(
+    mut directory: watch::Receiver<Directory>,
+    has_leader: impl Fn() -> bool,
+    report: impl Fn(BTreeMap<NodeId, PathFault>),
+) {
     let registered = |(node, peer): (&NodeId, &Peer)| (*node, (peer.endpoint, PathMonitor::new(peer.fault)));
     let mut paths: BTreeMap<NodeId, (Endpoint, PathMonitor)> =
         directory.borrow().peers.iter().map(registered).collect();
@@ -63,6 +67,9 @@ pub async fn run(mut directory: watch::Receiver<Directory>, report: impl Fn(BTre
         }
         let replies = exchange(socket, &probes).await;
         let faults = paths.iter_mut().filter_map(|(node, (_, path))| {
+            if !has_leader() {
+                *path = PathMonitor::new(path.fault);
+            }
             path.record(mtu, replies.get(&peers[node].slot.tunnel_ip().into()).copied());
             let fragmented = || route_mtu(&peers[node]).filter(|fits| *fits < mtu).map(PathFault::Fragmented);
             Some((*node, path.fault.or_else(fragmented)?))

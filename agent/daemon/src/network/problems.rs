@@ -4,17 +4,27 @@ use blixard_core::network::Directory;
 use blixard_core::types::NodeName;
 use blixard_host::net::antispoof::{Attempt, Forgery};
 use blixard_host::net::exchange::Status;
+use blixard_host::net::private::{is_forwarding_off, route_within};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 
 pub fn of(host: &NodeName, status: &Status, directory: &Directory) -> Vec<Problem> {
-    let networks = directory.networks.keys().filter_map(|name| {
-        let problem = Problem::new(
-            ProblemCode::NetworkUnavailable,
-            Subject::Host(host.as_str()),
-            format!("the private network {name} does not work on {host}: {}", status.network(name)?.err()?),
-            format!("remove the cause; see `journalctl -u blixard-taps -u blixard-dns` on {host}"),
-        );
+    let networks = directory.networks.iter().filter_map(|(name, network)| {
+        let (message, hint) = match status.network(name)? {
+            Err(cause) => (
+                format!("the private network {name} does not work on {host}: {cause}"),
+                format!("remove the cause; see `journalctl -u blixard-taps -u blixard-dns` on {host}"),
+            ),
+            Ok(()) if network.settings.nat && is_forwarding_off(name) => (
+                format!("the private network {name} does not reach the outside from {host}: IPv4 forwarding is off"),
+                format!("run `sysctl net.ipv4.ip_forward=1` on {host}, and remove what has turned it off"),
+            ),
+            Ok(()) => (
+                format!("the private network {name} overlaps {} of {host}", route_within(network.settings.subnet)?),
+                format!("remove that route or its address, or change networks.{name}.private.subnet"),
+            ),
+        };
+        let problem = Problem::new(ProblemCode::NetworkUnavailable, Subject::Host(host.as_str()), message, hint);
         Some(Problem { resource: name.to_string(), ..problem })
     });
     let mut forged: Vec<_> = status.attempts.iter().map(|attempt| of_attempt(attempt, directory)).collect();

@@ -53,8 +53,12 @@ impl GarpAnnouncer {
                 announce(&address)?;
                 // A bridge does not learn from the frames that its host sends.
                 let entry = ["dev", &port.tap, "master", "dynamic"];
-                run_tool(Command::new("bridge").args(["fdb", "replace"]).args(&port.mac).args(entry), "")?;
-                self.0.insert(address);
+                let result = run_tool(Command::new("bridge").args(["fdb", "replace"]).args(&port.mac).args(entry), "");
+                // A new tap forwards for a moment before its hypervisor opens it.
+                if vm_address(port).is_some() {
+                    result?;
+                    self.0.insert(address);
+                }
             }
         }
         Ok(())

@@ -18,6 +18,7 @@ use std::io;
 
 use blixard_core::network::{Directory, Endpoint};
 use blixard_core::types::{HostSlot, NetworkName};
+pub use links::route_within;
 pub(super) use links::{host_mac, is_own};
 
 use super::link;
@@ -30,6 +31,12 @@ use crate::run_dir::RunDir;
 pub(super) fn network_of(taps: &Taps, tap: &str) -> Option<NetworkName> {
     let bridge = taps.bridge(tap, None)?;
     NetworkName::of_bridge(bridge).filter(|_| link::index(bridge).is_none() || is_own(bridge))
+}
+
+/// Returns whether the host has a network's bridge, but does not route what arrives there.
+pub fn is_forwarding_off(network: &NetworkName) -> bool {
+    let setting = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{}/forwarding", network.bridge()));
+    setting.is_ok_and(|value| value.trim() == "0")
 }
 
 /// Remembers the input of the last step that has succeeded.

@@ -2,6 +2,8 @@
 //!
 //! This recognises the rules of the NixOS firewall, Docker and Blixard. It does not evaluate arbitrary rulesets.
 
+use blixard_core::types::NetworkName;
+
 pub struct Ruleset<'a>(Vec<Table<'a>>);
 
 struct Table<'a> {
@@ -55,6 +57,18 @@ impl<'a> Ruleset<'a> {
             };
             table.chains.iter().any(|chain| chain.has(&["hook", "forward", "policy", "drop"]))
                 && !table.chains.iter().any(exempts)
+        })
+    }
+
+    /// Returns the tables that drop incoming or forwarded packets by default, and have no rule for private networks.
+    pub fn private_filters(&self) -> Vec<String> {
+        self.tables(Families { ipv4: true, ipv6: false }, |table| {
+            ["input", "forward"].into_iter().any(|hook| {
+                let drops = |chain: &Chain<'_>| chain.has(&["hook", hook, "policy", "drop"]);
+                let chains = table.chains.iter().filter(|chain| drops(chain) || chain.is_named(hook));
+                table.chains.iter().any(drops)
+                    && !chains.flat_map(|chain| &chain.lines).any(|line| line.contains(NetworkName::BRIDGE_PREFIX))
+            })
         })
     }
 
@@ -147,6 +161,13 @@ table netdev blixard {
         assert_eq!(rules.reverse_path_filters("br1", BOTH), ["inet nixos-fw"]);
         assert_eq!(rules.reverse_path_filters("br-dmz", BOTH), [""; 0]);
         assert_eq!(rules.reverse_path_filters("br1", Families { ipv4: false, ipv6: false }), [""; 0]);
+    }
+
+    #[test]
+    fn private_networks_need_a_rule_for_input_and_one_for_forwarding() {
+        let with_input = LISTING.replace("br1", "bx-*");
+        assert_eq!(Ruleset::parse(&with_input).private_filters(), ["inet nixos-fw"]);
+        assert_eq!(Ruleset::parse(&with_input.replace("br0", "bx-*")).private_filters(), [""; 0]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use blixard_core::manifest::networks::DEFAULT_LAN;
+use blixard_core::types::NetworkName;
 use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketType};
 
@@ -87,6 +88,11 @@ pub enum TapError {
          hint: create the bridge, or set vms.bridge"
     )]
     NoBridge { name: String, bridge: String, source: io::Error },
+    #[error(
+        "cannot attach tap {name}: this host has not set up the private network {network}\n\
+         hint: check that the network is declared, and that the host has services.blixard.tunnel.enable"
+    )]
+    NoPrivateNetwork { name: String, network: NetworkName },
     #[error("cannot attach tap {name} to bridge {bridge}\nhint: check that {bridge} is a bridge")]
     Attach { name: String, bridge: String, source: io::Error },
 }
@@ -297,13 +303,10 @@ fn attach(socket: &OwnedFd, name: &str, bridge: &str) -> Result<(), TapError> {
     if is_port(name, bridge) {
         return Ok(());
     }
-    let tap = name.to_owned();
-    let to = bridge.to_owned();
     let failed = |source| TapError::Attach { name: name.to_owned(), bridge: bridge.to_owned(), source };
-    rustix::net::netdevice::name_to_index(socket, bridge).map_err(|error| TapError::NoBridge {
-        name: tap,
-        bridge: to,
-        source: error.into(),
+    rustix::net::netdevice::name_to_index(socket, bridge).map_err(|error| match NetworkName::of_bridge(bridge) {
+        Some(network) => TapError::NoPrivateNetwork { name: name.to_owned(), network },
+        None => TapError::NoBridge { name: name.to_owned(), bridge: bridge.to_owned(), source: error.into() },
     })?;
     // A bridge drops to the MTU of its smallest port, and a new tap has 1500.
     if let Some(mtu) = mtu(bridge) {

@@ -77,6 +77,9 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> 
     let _ = writeln!(text, "kvm         {}", if worker.kvm { "yes" } else { "no" });
     let _ = writeln!(text, "hypervisors {}", worker.hypervisors.join(" "));
     let _ = writeln!(text, "labels      {}", if labels.is_empty() { "-".to_owned() } else { labels.join(" ") });
+    for proto::Attachment { network, addresses, .. } in &node.networks {
+        let _ = writeln!(text, "network     {network}: {}", addresses.first().map_or("not set up", String::as_str));
+    }
     if !worker.no_fence.is_empty() {
         let _ = writeln!(text, "no fence    {}", worker.no_fence);
     }

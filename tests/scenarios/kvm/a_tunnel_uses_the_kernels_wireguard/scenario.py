@@ -14,6 +14,8 @@ with subtest("both hosts reach the guest"):
     manifests.remove(machines)
     start_all()
     wait_for_cluster(machines, servers=1)
+    for host in machines:
+        host.succeed("sysctl net.ipv4.ip_forward=1")
     wanted = manifest(alpha)
     vm = wanted["vms"]["web"]
     attach = (f"cd bin; sed -i s/{address('web-0')}/{GUEST}/ microvm-run; echo '#: vm-web-0 bx-backend' > blixard-bridges;"

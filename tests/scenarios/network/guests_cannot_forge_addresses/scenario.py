@@ -51,6 +51,7 @@ with subtest("without any range, no guest can claim the address of a host, even 
 with subtest("other forgeries on a LAN are reported, dropped with the option, and allowed for a router"):
     lan = {"networks": {"default": ["192.168.1.150-192.168.1.160/24", "fd00::100-fd00::1ff/64"]}}
     web = StandIn(hosts, "web", "default", placement={"preferredHosts": ["beta"]})
+    beta.succeed("ip route replace default via 192.168.1.253")
     declare(web, **lan)
     boot(web)
     run = process(web.host, "web-0")
@@ -60,7 +61,7 @@ with subtest("other forgeries on a LAN are reported, dropped with the option, an
              "IPv6 of a VM": ndp(web.mac, NEIGHBOUR_ADVERTISEMENT, "fd00::100", "fd00::101")}
     forged = {"from a VM": udp(web.mac, "192.168.1.151"), "from a host": udp(web.mac, "192.168.1.1"),
               "gateway": arp(web.mac, "192.168.1.254"), "lease": udp(web.mac, web.ip, (67, 68)),
-              "route": ndp(web.mac, ROUTER_ADVERTISEMENT)}
+              "route": ndp(web.mac, ROUTER_ADVERTISEMENT), "host's gateway": arp(web.mac, "192.168.1.253")}
     wait_until_passed(web, always | forged, always | forged)
     assert "are delivered" in wait_for_problem(alpha, "spoofing-detected")["message"]
     wait_for_health(alpha)
@@ -116,6 +117,19 @@ with subtest("it reaches neither another private network nor a host's ports, and
     assert reached == "", reached
     alpha.fail(f"ping -c 1 -W 1 {db.ip}")
 
+with subtest("a host forwards a port to a guest on another host, and reports when forwarding is off"):
+    # The NixOS firewall drops these with filterForward.
+    beta.succeed("ip link set bx-front type bridge nf_call_iptables 1",
+                 "nft 'add table strict; add chain strict passing { type filter hook forward priority 0; };"
+                 " add rule strict passing ct state invalid drop'")
+    beta.succeed(f"systemd-run {app.inside('socat TCP-LISTEN:80,fork EXEC:id')}")
+    alpha.succeed("nft 'add table ports; add chain ports nat { type nat hook prerouting priority dstnat; };"
+                  f" add rule ports nat tcp dport 8080 dnat to {app.ip}:80'")
+    beta.wait_until_succeeds("socat -u TCP:192.168.1.1:8080,connect-timeout=2 - | grep root")
+    assert "front: 10.80.0.254/24" in alpha.succeed("blixard node show alpha")
+    beta.succeed("sysctl net.ipv4.ip_forward=0")
+    beta.succeed(wait_for_problem(alpha, "network-unavailable")["hint"].split("`")[1])
+
 with subtest("only root on a host can put a frame into the tunnel"):
     routes = [(beta, "192.168.1.1", 600), (alpha, "127.0.0.1", 600),
               (beta, "169.254.74.1", 6000), (beta, "169.254.74.1", 600)]
@@ -133,9 +147,13 @@ with subtest("deleted links and rules return"):
     beta.wait_until_succeeds(app.inside(f"busybox nslookup -type=a peer-0.front.internal 10.80.0.1 | grep {peer.ip}"))
 
 with subtest("a subnet that a host uses is refused there, and a removed network leaves nothing behind"):
-    beta.succeed("ip addr add 10.82.7.1/16 dev br0")
+    beta.succeed("ip addr add 10.81.0.100/25 dev br0")
+    wait_for("the overlap", lambda: wait_for_problem(alpha, "network-unavailable"), lambda seen: "10.81" in seen["message"])
+    beta.succeed("ip addr del 10.81.0.100/25 dev br0", "ip addr add 10.82.7.1/16 dev br0")
+    wait_for_health(alpha)
     declare(privateNetworks={"other": {"subnet": "10.82.0.0/24"}})
     assert "overlaps 10.82.7.1/16 on br0" in wait_for_problem(alpha, "network-unavailable")["message"]
+    alpha.wait_until_succeeds("blixard node show alpha | grep 'other: 10.82.0.254/24'")
     beta.succeed("ip route add 203.0.113.0/24 via 10.82.0.1 dev br0 onlink", "ip addr del 10.82.7.1/16 dev br0")
     wait_for("the route", lambda: wait_for_problem(alpha, "network-unavailable"), lambda seen: "a route" in seen["message"])
     beta.wait_until_fails("ip link | grep bx || nft list table inet blixard || systemctl is-active blixard-dns")

@@ -5,7 +5,7 @@ use super::unfit::{
 };
 use crate::manifest::VmSpec;
 use crate::state::{Instance, Placement, State};
-use crate::types::{Failover, InstanceId, NodeId, Resources};
+use crate::types::{Failover, InstanceId, Need, NodeId, Resources};
 
 /// The least disruptive change that brings a placement in line with a new declaration.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ pub enum PlacementChange {
     Replace,
     /// The node no longer fits.
     Move(UnfitReason),
-    /// The node no longer fits, but it has the volumes, or only its fence is too old. The instance runs unchanged.
+    /// The node no longer fits, but it has the volumes, or has only not been switched yet. The instance runs unchanged.
     Blocked(UnfitReason),
 }
 
@@ -138,17 +138,30 @@ impl Capacity {
             return Some(PlacementChange::Blocked(UnfitReason::OldFence));
         }
         let failover = state.failover(spec);
-        let needs_manual = crate::types::Need::has_unfenced_storage(&spec.needs);
+        let needs_manual = Need::has_unfenced_storage(&spec.needs);
         let changes_failover =
             (spec.volumes.is_replicated() != placement.is_replicated || needs_manual) && failover != unit.failover;
         if changes_failover && failover == Failover::Automatic && node.lease.arming().is_none() {
             return Some(PlacementChange::Blocked(UnfitReason::NotArmed));
         }
-        let suits =
-            if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints, &mut Err) };
+        // Hosts get a new private network one after another. Moving for it would crowd the first.
+        let mut missing_network = None;
+        let mut report = |reason| match reason {
+            UnfitReason::Lacks(Need::Network(_)) => {
+                missing_network = Some(reason);
+                Ok(())
+            }
+            _ => Err(reason),
+        };
+        let suits = if constraints == placement.constraints {
+            Ok(())
+        } else {
+            check_constraints(node, &constraints, &mut report)
+        };
         let free = self.available(placement.node);
-        Some(match suits.and_then(|()| check_capacity(info, request.cpus, growth, free, &mut Err)) {
-            Err(reason) if placement.request.disk_mib > 0 => PlacementChange::Blocked(reason),
+        let fits = suits.and_then(|()| check_capacity(info, request.cpus, growth, free, &mut Err));
+        Some(match fits.and(missing_network.map_or(Ok(()), Err)) {
+            Err(reason) if placement.request.disk_mib > 0 || reason.awaits_switch() => PlacementChange::Blocked(reason),
             Err(reason) => PlacementChange::Move(reason),
             Ok(()) if changes_failover => PlacementChange::Replace,
             Ok(()) if unit.runner != placement.unit.runner => PlacementChange::Restart,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::host_selection::Search;
 use super::neighbours::{dependents, desired_instances, share};
+use super::unfit::UnfitReason;
 use crate::command::Command;
 use crate::manifest::VmSpec;
 use crate::schedule::Clock;
@@ -74,6 +75,11 @@ fn awaits_reports(state: &State, id: &InstanceId, clock: Option<Clock>) -> bool 
     clock.is_some_and(|clock| has_new_needs(state, clock, REPORT_DELAY_MS))
         && instance.transit().from.or(instance.next_node()).is_none()
         && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none() && is_lacking(&spec))
+}
+
+/// Returns whether the host of a running instance may be about to report what it lacks. Such an instance can wait longer.
+pub(crate) fn may_end_soon(state: &State, obstacle: &UnfitReason, clock: Clock) -> bool {
+    matches!(obstacle, UnfitReason::Lacks(_)) && has_new_needs(state, clock, 5 * REPORT_DELAY_MS)
 }
 
 /// Returns whether an instance may have been postponed for reports. That holds until well after its wait.

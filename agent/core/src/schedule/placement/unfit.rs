@@ -159,6 +159,11 @@ pub(crate) enum Demand<'a> {
 pub(crate) type Report<'a> = &'a mut dyn FnMut(UnfitReason) -> Result<(), UnfitReason>;
 
 impl UnfitReason {
+    /// Returns whether a running instance waits until its host has been switched too, instead of moving.
+    pub const fn awaits_switch(&self) -> bool {
+        matches!(self, Self::OldFence | Self::Lacks(Need::Network(_)))
+    }
+
     /// Returns whether this reason also evicts the instances that already run on the node.
     pub fn evicts(&self) -> bool {
         matches!(self, Self::Leaving | Self::Draining | Self::Rebooting)

@@ -1,9 +1,11 @@
 use super::*;
-use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo};
+use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo, Reply};
 use crate::manifest::{PrivateNetwork, VmSpec};
 use crate::network::Endpoint;
+use crate::predict::plan::plan;
+use crate::replication::CopyReport;
 use crate::state::Assignment;
-use crate::state::tests::{Fixture, id, manifest, new_node, node_info, register, vm};
+use crate::state::tests::{Fixture, assert_refused, db, id, manifest, new_node, node_info, register, vm};
 use crate::types::{NodeRole, Term, TunnelKey};
 
 fn registration(node: u64, key: u8, blocked: &[u64]) -> Command {
@@ -20,14 +22,19 @@ fn cluster(hosts: u64) -> Fixture {
     fixture
 }
 
-fn declare(fixture: &mut Fixture, subnet: &str, spec: VmSpec) {
+fn declare(fixture: &mut Fixture, subnet: &str, spec: VmSpec) -> Reply {
+    let reply = offer(fixture, subnet, "web", spec);
+    fixture.settle();
+    reply
+}
+
+fn offer(fixture: &mut Fixture, subnet: &str, name: &str, spec: VmSpec) -> Reply {
     let mut manifest = manifest(&[]);
     let spec = VmSpec { addresses: vec!["back".to_owned()], needs: vec!["network:back".parse().unwrap()], ..spec };
-    manifest.vms.insert("web".parse().unwrap(), spec);
+    manifest.vms.insert(name.parse().unwrap(), spec);
     let network = PrivateNetwork { subnet: subnet.parse().unwrap(), nat: true, mtu: 1370 };
     manifest.private_networks.insert("back".parse().unwrap(), network);
-    fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) });
-    fixture.settle();
+    fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) })
 }
 
 fn directory_of_worker(fixture: &Fixture, node: u64) -> Directory {
@@ -69,14 +76,23 @@ fn a_removed_host_is_no_peer_and_frees_its_slot() {
 }
 
 #[test]
-fn a_subnet_with_the_address_of_a_host_is_not_created_but_stays_if_it_is_in_use() {
+fn a_subnet_with_the_address_of_a_host_is_refused_unless_the_host_came_later() {
     let mut fixture = cluster(2);
-    declare(&mut fixture, "10.0.0.0/24", VmSpec { vcpus: 999, ..vm("web", 1) });
-    assert_eq!(directory_of_worker(&fixture, 2).networks, BTreeMap::new());
-    let mut fixture = cluster(2);
+    assert_refused(&declare(&mut fixture, "10.0.0.0/24", vm("web", 1)), &["back.subnet", "host node1"]);
     declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
     fixture.propose(Command::Admit(NewNode { address: "10.80.0.9:7420".parse().unwrap(), ..new_node(3) }));
+    assert!(declare(&mut fixture, "10.80.0.0/24", vm("web", 2)).refusal().is_none());
     assert_eq!((fixture.state.nodes.len(), directory_of_worker(&fixture, 2).networks.len()), (3, 1));
+}
+
+#[test]
+fn a_forecast_assumes_that_hosts_set_up_a_network_which_returns() {
+    let mut fixture = cluster(1);
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    fixture.run();
+    let with_network = fixture.state.load_current_manifest().unwrap();
+    fixture.declare(&[("web", vm("new", 1))]);
+    assert_eq!(fixture.forecast().apply(with_network).unwrap(), ["network:back".parse().unwrap()].into());
 }
 
 #[test]
@@ -110,6 +126,22 @@ fn a_broken_tunnel_stops_no_instance_and_keeps_none_from_its_volumes() {
 }
 
 #[test]
+fn an_instance_fails_over_to_a_standby_that_is_cut_off() {
+    let mut fixture = cluster(4);
+    fixture.start_db(&db(2));
+    fixture.report_copy(1, CopyReport::InSync);
+    offer(&mut fixture, "10.80.0.0/24", "db", db(2));
+    fixture.converge();
+    fixture.propose(registration(2, 0, &[1, 3, 4]));
+    fixture.lose_node(1);
+    fixture.settle();
+    assert!(fixture.state.cut_off_from(NodeId(2)).is_some());
+    fixture.report_copy(2, CopyReport::Sealed);
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), Some(2));
+}
+
+#[test]
 fn the_path_to_a_host_that_is_unreachable_or_lacks_the_networks_has_no_fault() {
     let mut fixture = cluster(4);
     let tunnel = fixture.state.tunnel(NodeId(4)).cloned().map(Box::new);
@@ -118,6 +150,33 @@ fn the_path_to_a_host_that_is_unreachable_or_lacks_the_networks_has_no_fault() {
     fixture.propose(registration(2, 0, &[1, 3, 4]));
     fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: false });
     assert_eq!(fixture.state.path_faults(), [([NodeId(1), NodeId(2)], PathFault::Blocked)].into());
+}
+
+#[test]
+fn an_instance_does_not_leave_for_the_first_host_that_has_set_up_its_new_network() {
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.declare(&[("web", vm("web", 1))]);
+    fixture.run();
+    fixture.propose(registration(2, 0, &[]));
+    offer(&mut fixture, "10.80.0.0/24", "web", vm("new", 1));
+    fixture.converge();
+    fixture.propose(registration(1, 0, &[]));
+    fixture.converge();
+    assert_eq!((fixture.node_of("web-0"), fixture.state.is_outdated(&id("web-0"))), (Some(1), false));
+}
+
+#[test]
+fn an_instance_leaves_for_a_new_bridge_only_after_its_host_has_had_time_to_report() {
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.declare(&[("web", vm("web", 1))]);
+    fixture.converge();
+    let need: Need = "bridge:br-dmz".parse().unwrap();
+    fixture.propose(register(2, NodeInfo { capabilities: [need.clone()].into(), ..node_info() }));
+    fixture.declare(&[("web", VmSpec { needs: vec![need], ..vm("new", 1) })]);
+    (0..3).for_each(|_| fixture.run_after(0));
+    assert!(!fixture.placement("web-0").unwrap().stopping);
+    fixture.converge();
+    assert_eq!(fixture.node_of("web-0"), Some(2));
 }
 
 #[test]
@@ -136,7 +195,9 @@ fn declaring_a_router_does_not_restart_it() {
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.run();
     let before = fixture.placement("web-0");
-    fixture.declare(&[("web", VmSpec { router: true, ..vm("web", 1) })]);
+    let router = [("web", VmSpec { router: true, ..vm("web", 1) })];
+    assert_eq!(plan(&fixture.state, &manifest(&router)).unwrap()[0].why, "router false → true");
+    fixture.declare(&router);
     fixture.run();
     assert_eq!((fixture.placement("web-0"), directory_of_worker(&fixture, 1).routers.len()), (before, 1));
 }

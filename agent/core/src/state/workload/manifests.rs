@@ -134,7 +134,9 @@ impl State {
                 self.hold_manifest(node, by_hash(), at)
             } else {
                 let result = self.set_current_manifest(index, &manifest, Some(hash), from.clone(), at);
-                self.known_conflict = KnownConflict(result.clone().err().map(|conflict| (hash, conflict)));
+                // A refused subnet depends on the hosts, whose changes do not clear this cache.
+                let conflict = result.clone().err().filter(|why| !matches!(why, Refusal::InvalidManifest { .. }));
+                self.known_conflict = KnownConflict(conflict.map(|conflict| (hash, conflict)));
                 result.inspect(|_| self.clear_pending_manifests(host))?
             }
         } else {
@@ -299,6 +301,7 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         self.check_owners(manifest)?;
+        self.check_subnets(manifest)?;
         let inline = if content.is_some() { manifest.without_vms() } else { manifest.clone() };
         let stored = StoredManifest { inline, content };
         let hash = stored.hash();

@@ -3,7 +3,7 @@
 use blixard_core::predict::forecast::{Change, Forecast, ForecastError};
 use blixard_core::schedule::{Capacity, violated_rule};
 use blixard_core::state::{Rollout, RolloutPhase, State};
-use blixard_core::types::{Failover, InstanceId, NodeId, VmName};
+use blixard_core::types::{Failover, InstanceId, Need, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanStep, down_vms};
 
 use super::pending_reason;
@@ -33,9 +33,9 @@ pub fn steps(before: &State, forecast: &Forecast, changes: Vec<Change>) -> Vec<P
     let capacity = Capacity::new(forecast.state());
     let step = |Change { instance: id, from, to }| {
         let (action, why) = match (from, to) {
-            (None, Some(to)) => ("start", format!("starts on {}", after.name_of(to))),
+            (None, Some(to)) => ("start", format!("starts on {}", target(after, &id, to))),
             (Some(from), Some(to)) if from == to => ("restart", "gets its new runner".to_owned()),
-            (Some(_), Some(to)) => ("move", format!("moves to {}", after.name_of(to))),
+            (Some(_), Some(to)) => ("move", format!("moves to {}", target(after, &id, to))),
             (_, None) if !after.is_desired(&id) => (PlanStep::STOP, "no longer declared".to_owned()),
             (_, None) if is_unneeded(after, &capacity, &id) => {
                 from?;
@@ -47,6 +47,15 @@ pub fn steps(before: &State, forecast: &Forecast, changes: Vec<Change>) -> Vec<P
         Some(PlanStep { instance: id.to_string(), action: action.to_owned(), host, why })
     };
     changes.into_iter().filter_map(step).collect()
+}
+
+/// Names the new host of an instance, which its volumes may force on it although the tunnel is broken.
+fn target(state: &State, id: &InstanceId, node: NodeId) -> String {
+    let is_private = state.placement(id).is_some_and(|placed| placed.constraints.needs.iter().any(Need::is_network));
+    match is_private.then(|| state.broken_tunnels(node).next()).flatten() {
+        Some(peer) => format!("{}, whose tunnel to {} does not work", state.name_of(node), state.name_of(peer)),
+        None => state.name_of(node),
+    }
 }
 
 /// Returns the plan for the loss of `lost`, with which the quorum is lost too.

@@ -366,9 +366,13 @@ fn outdated_problem(
         _ => return None,
     };
     let node = state.name_of(placement.node);
-    let is_tied = placement.request.disk_mib > 0 && obstacle != UnfitReason::OldFence;
+    let is_tied = placement.request.disk_mib > 0 && !obstacle.awaits_switch();
     let volumes = if is_tied { " (has the instance's volumes)" } else { "" };
-    Some(blocked(format!("{node}{volumes}: {obstacle}")))
+    let mut problem = blocked(format!("{node}{volumes}: {obstacle}"));
+    if matches!(obstacle, UnfitReason::Lacks(Need::Network(_))) {
+        problem.hint = obstacle.remedy(id, &node);
+    }
+    Some(problem)
 }
 
 /// Returns a problem if the shared storage of an instance is missing or hangs on its host.

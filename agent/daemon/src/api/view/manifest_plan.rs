@@ -123,7 +123,7 @@ impl Outcomes<'_> {
         let host = state.name_of(placement.node);
         match self.capacity.change(state, id, placement, spec) {
             _ if !state.is_alive(placement.node) => format!("{host} is unreachable"),
-            Some(PlacementChange::Blocked(unfit @ UnfitReason::OldFence)) => format!("{host}: {unfit}"),
+            Some(PlacementChange::Blocked(unfit)) if unfit.awaits_switch() => format!("{host}: {unfit}"),
             Some(PlacementChange::Blocked(unfit)) => format!("{host} (has the instance's volumes): {unfit}"),
             Some(PlacementChange::Move(unfit)) if self.capacity.explain_if_infeasible(state, id, spec).is_some() => {
                 format!("no host can run the new declaration, so the instance keeps running unchanged; {host}: {unfit}")

@@ -82,9 +82,3 @@ pub fn of_host(state: &State, node: NodeId) -> Vec<proto::Attachment> {
     });
     networks.collect()
 }
-
-/// Returns the hosts to which the tunnel of `node` loses packets.
-pub fn broken_tunnels(state: &State, node: NodeId) -> Vec<String> {
-    let broken = state.path_faults().into_iter().filter(|(pair, fault)| pair.contains(&node) && fault.loses_packets());
-    broken.flat_map(|(pair, _)| pair).filter(|end| *end != node).map(|peer| state.name_of(peer)).collect()
-}

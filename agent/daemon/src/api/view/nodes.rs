@@ -47,6 +47,6 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
         epoch: member.lease.epoch.0,
         out_of_sync: state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id)),
         networks: networks::of_host(state, id),
-        broken_tunnels: networks::broken_tunnels(state, id),
+        broken_tunnels: state.broken_tunnels(id).map(|peer| state.name_of(peer)).collect(),
     }
 }

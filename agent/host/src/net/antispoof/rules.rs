@@ -12,7 +12,7 @@ use blixard_core::types::{AddressRange, NetworkName};
 
 use super::Forgery;
 use crate::net::port::{Port, Segment};
-use crate::net::{nft, private};
+use crate::net::{nft, private, routes};
 
 /// The kinds of NDP packets from whose source address neighbours learn.
 const NDP: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit, nd-router-advert }";
@@ -82,7 +82,10 @@ fn sets(directory: &Directory, ports: &[Port<'_>], version: u8) -> String {
     let kind = format!("ipv{version}_addr");
     let is_own_version = |ip: &IpAddr| version_of(*ip) == version;
     let hosts = directory.host_addresses.keys().copied().filter(is_own_version);
-    let gateways = directory.anti_spoofing.values().flatten().copied().filter(is_own_version);
+    // The manifest names a gateway only with the option, but a VM that is one should be reported before that.
+    let default_routes = routes::all().into_iter().filter(|route| route.mask.is_unspecified());
+    let own_gateways = default_routes.filter_map(|route| route.gateway).map(IpAddr::V4);
+    let gateways = directory.anti_spoofing.values().flatten().copied().chain(own_gateways).filter(is_own_version);
     let ranges =
         directory.lan_ranges.iter().chain(ports.iter().flat_map(guarded)).filter(|range| is_own_version(&range.first));
     let mut reserved: BTreeSet<_> = ranges.map(|range| format!("{}-{}", range.first, range.last)).collect();

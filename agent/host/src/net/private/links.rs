@@ -12,8 +12,8 @@ use blixard_sys::program::run_tool;
 use if_addrs::IfAddr;
 
 use crate::files::names_in;
-use crate::net::link;
 use crate::net::tap::SYS_CLASS_NET;
+use crate::net::{link, routes};
 
 pub const TUNNEL: &str = "blixard0";
 /// The link group that marks these links. No link of another group is removed.
@@ -95,18 +95,11 @@ pub fn conflict(name: &NetworkName, subnet: Subnet, directory: &Directory) -> Op
 }
 
 /// Describes a route whose gateway or destination is in `subnet`. A host with a /32 address has its gateway in no subnet.
-fn route_within(subnet: Subnet) -> Option<String> {
-    let table = std::fs::read_to_string("/proc/net/route").ok()?;
-    table.lines().find_map(|line| {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        let address =
-            |column: usize| Some(Ipv4Addr::from(u32::from_str_radix(fields.get(column)?, 16).ok()?.to_ne_bytes()));
-        let [destination, gateway, mask] = [address(1)?, address(2)?, address(7)?];
-        let used = [gateway]
-            .into_iter()
-            .chain((mask >= subnet.netmask()).then_some(destination))
-            .find(|ip| subnet.overlaps(*ip, 32))?;
-        (!is_own(fields[0])).then(|| format!("{used} in a route on {}", fields[0]))
+pub fn route_within(subnet: Subnet) -> Option<String> {
+    routes::all().into_iter().filter(|route| !is_own(&route.link)).find_map(|route| {
+        let destination = (route.mask >= subnet.netmask()).then_some(route.destination);
+        let used = route.gateway.into_iter().chain(destination).find(|ip| subnet.overlaps(*ip, 32))?;
+        Some(format!("{used} in a route on {}", route.link))
     })
 }
 

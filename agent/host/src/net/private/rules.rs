@@ -13,9 +13,7 @@ use super::links::TUNNEL;
 use crate::net::nft;
 
 pub fn table(directory: &Directory) -> String {
-    if directory.networks.is_empty() {
-        return String::new();
-    }
+    let Some(slot) = directory.slot.filter(|_| !directory.networks.is_empty()) else { return String::new() };
     let peers = directory.peers.values().filter_map(|peer| peer.address.ip());
     let hosts: BTreeSet<_> = directory.host_addresses.keys().copied().chain(peers).filter(IpAddr::is_ipv4).collect();
     let subnets = directory.networks.values().map(|network| network.settings.subnet);
@@ -49,19 +47,20 @@ pub fn table(directory: &Directory) -> String {
         }}",
         tunnel_subnet = HostSlot::TUNNEL_SUBNET,
     );
-    text.extend(directory.networks.iter().map(|(name, network)| of_network(name, network)));
+    text.extend(directory.networks.iter().map(|(name, network)| of_network(name, network, slot)));
     text
 }
 
-/// Appends to the chains. With `br_netfilter`, frames between guests pass them too. These are not tracked, because that
-/// state would stay behind in a migration. Providers serve a host's credentials at a link-local address.
-fn of_network(name: &NetworkName, Network { settings, .. }: &Network) -> String {
+/// Appends to the chains. With `br_netfilter`, bridged frames pass them too. These are not tracked, because that
+/// state would stay behind in a migration. Providers serve a host's credentials at a link-local address. A forwarded
+/// port is masqueraded, because a guest on another host would reply through its own gateway.
+fn of_network(name: &NetworkName, Network { settings, .. }: &Network, slot: HostSlot) -> String {
     let bridge = format!("\"{}\"", name.bridge());
     let subnet = settings.subnet;
     let AddressRange { first, last, .. } = subnet.instances();
     format!(
         "chain prerouting {{
-            iifname {bridge} ip daddr {first}-{last} notrack
+            iifname {bridge} ip daddr {subnet} ip daddr != {{ {gateway}, {own} }} notrack
         }}
         chain input {{
             iifname {bridge} ct state established, related accept
@@ -87,8 +86,10 @@ fn of_network(name: &NetworkName, Network { settings, .. }: &Network) -> String 
         }}
         chain postrouting {{
             ip saddr {first}-{last} oifname != {bridge} masquerade
+            oifname {bridge} ct status dnat masquerade
         }}\n",
         gateway = subnet.gateway(),
+        own = subnet.host(slot),
         outside = if settings.nat { "accept" } else { "reject" },
     )
 }

@@ -11,7 +11,8 @@ use crate::net::tap::Taps;
 use crate::run_dir::RunDir;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval grows with the wait, or hundreds of launchers would starve the service that they wait for.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, thiserror::Error)]
 #[error("the private network {network} is not ready on this host: {cause}\nhint: see `journalctl -u blixard-taps`")]
@@ -39,15 +40,15 @@ pub fn await_rules(run_dir: &RunDir, taps: &Taps) -> Result<(), NotReady> {
 }
 
 fn wait(run_dir: &RunDir, taps: &Taps, is_ready: impl Fn(&Status, &NetworkName, &str) -> bool) -> Result<(), NotReady> {
-    let deadline = Instant::now() + TIMEOUT;
+    let began = Instant::now();
     for tap in taps.names() {
         let Some(network) = network_of(taps, tap) else { continue };
         while !is_ready(&Status::read(run_dir), &network, tap) {
-            if Instant::now() >= deadline {
+            if began.elapsed() >= TIMEOUT {
                 let cause = Status::read(run_dir).network(&network).and_then(Result::err);
                 return Err(NotReady { network, cause: cause.unwrap_or_else(|| "timed out".to_owned()) });
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(MIN_POLL_INTERVAL.max(began.elapsed() / 2));
         }
     }
     Ok(())

@@ -268,6 +268,10 @@ impl Copies<'_> {
         let Self { state, capacity, id, .. } = *self;
         let host = state.name_of(standby.node);
         let obstacle = target_obstacle(state, capacity, id, standby.node)?;
+        if matches!(obstacle, UnfitReason::CutOff(_)) {
+            let message = format!("a failover would cut {id} off from other VMs: {host}: {obstacle}");
+            return Some(self.new_problem(ProblemCode::StandbyUnavailable, message, "repair the tunnel".to_owned()));
+        }
         let hint = if matches!(obstacle, UnfitReason::Cordoned | UnfitReason::Draining) {
             format!("run `blixard node uncordon {host}` when its maintenance is over")
         } else {
