@@ -266,6 +266,9 @@ impl Pass {
     fn place_next(&mut self, slice: &mut Slice<'_>, after: Option<&(QueueOrder, InstanceId)>) -> Cursor {
         let state = slice.search.state;
         if after.is_none() {
+            if spread::awaits_networks(state, self.clock) {
+                return Cursor::Standbys(None);
+            }
             let waiting = state.unplaced_instances(None).map(|(order, id)| (order, id.clone()));
             let selected = batch::select(&mut slice.search, waiting, Some(self.clock));
             slice.decisions.extend(selected.into_iter().map(|(id, node)| placing::place(state, id, node)));

@@ -49,7 +49,7 @@ impl State {
     }
 
     /// A host without one has no tunnel yet, or reports a fault of its own.
-    fn has_private_network(&self, node: NodeId) -> bool {
+    pub(crate) fn has_private_network(&self, node: NodeId) -> bool {
         self.node_info(node).is_some_and(|info| info.capabilities.iter().any(Need::is_network))
     }
 

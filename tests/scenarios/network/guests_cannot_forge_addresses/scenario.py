@@ -116,6 +116,7 @@ with subtest("it reaches neither another private network nor a host's ports, and
     reached = beta.succeed("".join(f"{one} >&2 && echo {shlex.quote(one)} & " for one in attempts) + "wait")
     assert reached == "", reached
     alpha.fail(f"ping -c 1 -W 1 {db.ip}")
+    alpha.succeed(f"ip route del {db.ip}")
 
 with subtest("a host forwards a port to a guest on another host, and reports when forwarding is off"):
     # The NixOS firewall drops these with filterForward.
@@ -128,7 +129,9 @@ with subtest("a host forwards a port to a guest on another host, and reports whe
     beta.wait_until_succeeds("socat -u TCP:192.168.1.1:8080,connect-timeout=2 - | grep root")
     assert "front: 10.80.0.254/24" in alpha.succeed("blixard node show alpha")
     beta.succeed("sysctl net.ipv4.ip_forward=0")
-    beta.succeed(wait_for_problem(alpha, "network-unavailable")["hint"].split("`")[1])
+    problem = wait_for("the setting", lambda: wait_for_problem(alpha, "network-unavailable"),
+                       lambda seen: "forwarding is off" in seen["message"])
+    beta.succeed(problem["hint"].split("`")[1])
 
 with subtest("only root on a host can put a frame into the tunnel"):
     routes = [(beta, "192.168.1.1", 600), (alpha, "127.0.0.1", 600),

@@ -6,7 +6,7 @@ use crate::predict::plan::plan;
 use crate::replication::CopyReport;
 use crate::state::Assignment;
 use crate::state::tests::{Fixture, assert_refused, db, id, manifest, new_node, node_info, register, vm};
-use crate::types::{NodeRole, Term, TunnelKey};
+use crate::types::{Hash, NodeRole, Term, TunnelKey};
 
 fn registration(node: u64, key: u8, blocked: &[u64]) -> Command {
     let faults = blocked.iter().map(|peer| (NodeId(*peer), PathFault::Blocked)).collect();
@@ -177,6 +177,22 @@ fn an_instance_leaves_for_a_new_bridge_only_after_its_host_has_had_time_to_repor
     assert!(!fixture.placement("web-0").unwrap().stopping);
     fixture.converge();
     assert_eq!(fixture.node_of("web-0"), Some(2));
+}
+
+#[test]
+fn placements_wait_briefly_for_the_networks_of_a_host_that_has_booted() {
+    let mut fixture = cluster(2);
+    offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 1));
+    let mut booted = registration(2, 9, &[]);
+    if let Command::RegisterNode { boot, info, .. } = &mut booted {
+        *boot = Hash::of(b"another boot");
+        info.capabilities.clear();
+    }
+    fixture.propose(booted);
+    fixture.run_after(2);
+    assert_eq!(fixture.node_of("web-0"), None);
+    fixture.run_after(6);
+    assert_eq!(fixture.node_of("web-0"), Some(1));
 }
 
 #[test]

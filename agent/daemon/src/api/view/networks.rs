@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_core::network::PathFault;
 use blixard_core::state::State;
-use blixard_core::types::{Need, NodeId};
+use blixard_core::types::{HostSlot, Need, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
@@ -54,8 +54,10 @@ fn tunnel_problem(state: &State, node: NodeId, peers: &[NodeId], fault: PathFaul
                 .collect();
             ports.dedup();
             let hint = format!(
-                "allow UDP port {} between these hosts, with services.blixard.openFirewall and in the provider's firewall",
-                ports.join(", ")
+                "allow UDP port {} between these hosts, with services.blixard.openFirewall and in the provider's firewall, \
+                 and check that no VPN takes the route to {}",
+                ports.join(", "),
+                HostSlot::TUNNEL_SUBNET
             );
             (ProblemCode::TunnelBroken, "carries no packets, so their VMs cannot reach each other".to_owned(), hint)
         }
