@@ -74,7 +74,7 @@ in
       };
       network = "backend";
       memoryMiB = 768;
-      ready = "exec:grep 1370 /sys/class/net/eth1/mtu && grep DNS=10.80.0.1 /run/systemd/netif/state && ip route | grep 'via 10.80.0.1' && ip route get 192.0.2.1 | grep eth0";
+      ready = "exec:grep 1370 /sys/class/net/eth1/mtu && grep 'DNS=.*10.80.0.1' /run/systemd/netif/state && ip route | grep 'via 10.80.0.1' && ip route get 192.0.2.1 | grep eth0";
     };
     # An imported machine, with the hardware that Proxmox gives it by default.
     imported = emulated // {
