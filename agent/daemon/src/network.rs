@@ -64,7 +64,7 @@ pub fn spawn(
     mut registered: watch::Receiver<bool>,
     tasks: &mut JoinSet<()>,
 ) -> (watch::Receiver<Facts>, watch::Receiver<Vec<Problem>>) {
-    let directory = exchange::directory(&run_dir).unwrap_or_default();
+    let directory = exchange::directory(&run_dir).ok().flatten().unwrap_or_default();
     let faults = directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect();
     let network = Network {
         facts: watch::Sender::new(Facts { endpoint: Status::read(&run_dir).endpoint, faults, ..Facts::default() }),
@@ -93,6 +93,13 @@ pub fn spawn(
     outputs
 }
 
+/// Makes the tap service of a removed host delete its networks.
+pub fn leave(run_dir: &RunDir) {
+    if let Err(error) = run_dir::write(&run_dir.network_directory(), &Directory::default()) {
+        tracing::warn!(error = blixard_sys::error_chain(&error), "cannot remove this host's networks");
+    }
+}
+
 fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
     sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
 }
@@ -108,6 +115,7 @@ impl Network {
         let node = handle.node();
         let mut changes = handle.changes();
         let mut resolved = self.resolved.subscribe();
+        let mut checks = tokio::time::interval(exchange::POLL_INTERVAL);
         let mut is_written = false;
         // A worker's state is empty until its first assignment.
         while let Ok(directory) = handle.read(|state, _| state.cluster().map(|_| state.network_directory(node))) {
@@ -128,6 +136,7 @@ impl Network {
             tokio::select! {
                 result = changes.changed() => if result.is_err() { return },
                 _ = resolved.changed() => {}
+                _ = checks.tick() => is_written &= self.run_dir.network_directory().exists(),
             }
         }
     }

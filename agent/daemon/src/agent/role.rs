@@ -17,6 +17,7 @@ use blixard_cluster::store::Store;
 use blixard_cluster::transport::{self, Directory, Transport};
 use blixard_core::driver::{Driver, Settings};
 use blixard_core::types::{ClientId, Hash, NodeId, RaftId};
+use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::{Units, UnitsError};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
@@ -87,6 +88,7 @@ where
     pub async fn stop_all_units(&mut self, own: NodeId, control: &mut mpsc::Receiver<Control>) {
         let reason = "this host was removed from the cluster, and its VMs and tasks are being stopped".to_owned();
         self.stage.send_replace(Stage::Failed(reason));
+        crate::network::leave(&RunDir::new(&self.config.node.run_dir));
         let cleared = async {
             match connect_units(self.units.clone(), &self.connect, &self.config, &self.api).await {
                 Ok(units) => reconciler::stop_all(own, &units).await,
@@ -166,7 +168,7 @@ where
             let transport = transport.clone();
             renewing.spawn(ApiCertificate { dir, clock, api, inbound, transport }.run());
         }
-        let relay_file = blixard_host::run_dir::RunDir::new(&self.config.node.run_dir).relay_identity();
+        let relay_file = RunDir::new(&self.config.node.run_dir).relay_identity();
         let renewer = Renewer { dir, relay_file, clock, handle: handle.clone(), inbound, transport: transport.clone() };
         renewing.spawn(renewer.run(identity));
         let role_state = RoleState { handle, ended, enrollment, store, directories };

@@ -46,7 +46,7 @@ fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, 
         .host_addresses
         .get(ip)
         .map_or_else(|| "is not its own".to_owned(), |host| format!("belongs to host {host}"));
-    let deed = match forgery {
+    let action = match forgery {
         Forgery::HostAddress => format!("has claimed the address {ip}, which {owner}"),
         Forgery::ForeignAddress => format!("has sent from the address {ip}, which {owner}"),
         Forgery::DhcpReply => "has acted as a DHCP server".to_owned(),
@@ -62,6 +62,7 @@ fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, 
             format!("if that is its job, set vms.{}.router; otherwise {otherwise}", instance.vm)
         }
     };
-    let message = format!("{instance} {deed}; such packets are {}", if *is_dropped { "dropped" } else { "delivered" });
+    let message =
+        format!("{instance} {action}; such packets are {}", if *is_dropped { "dropped" } else { "delivered" });
     Problem::new(code, Subject::Instance(&instance.to_string()), message, hint)
 }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::time::Instant;
 
 use blixard_core::network::Directory;
 use blixard_core::types::InstanceId;
@@ -81,12 +82,14 @@ pub fn is_bridge(name: &str) -> bool {
 /// # Errors
 /// Netlink, the run directory or systemd is unavailable, or mDNS cannot start. systemd then restarts the unit.
 pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
-    let events = Events::subscribe(run_dir).map_err(TapServiceError::Events)?;
+    let events = Events::subscribe().map_err(TapServiceError::Events)?;
     if let Err(error) = firewall::serve(run_dir) {
         eprintln!("blixard gate: cannot serve the firewall rules for `blixard doctor`: {error}");
     }
     let mut service = Service {
         run_dir,
+        directory: Directory::default(),
+        verified_at: Instant::now(),
         filter: Filter::new(Status::read(run_dir).attempts),
         private: PrivateNetworks::new(run_dir, options.tunnel_port).map_err(TapServiceError::Key)?,
         mtus: MtuSync::default(),
@@ -96,6 +99,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
         errors: Errors::default(),
     };
     loop {
+        events.watch_files(run_dir).map_err(TapServiceError::Events)?;
         service.sync()?;
         if events.wait(exchange::POLL_INTERVAL).map_err(TapServiceError::Events)? {
             service.filter.table.verify();
@@ -106,6 +110,9 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
 
 struct Service<'a> {
     run_dir: &'a RunDir,
+    /// It stays in force if its file is deleted.
+    directory: Directory,
+    verified_at: Instant,
     filter: Filter,
     private: PrivateNetworks,
     mtus: MtuSync,
@@ -138,9 +145,16 @@ impl Errors {
 impl Service<'_> {
     fn sync(&mut self) -> Result<(), TapServiceError> {
         let run_dir = self.run_dir;
+        let updated_at = boot_time::now();
+        if let Some(current) = exchange::directory(run_dir).map_err(TapServiceError::Directory)? {
+            self.directory = current;
+        }
+        // What concerns other hosts' instances comes first, because the rest takes longer with each VM.
+        let mut directory = self.directory.clone();
+        let status = Status { updated_at, ..self.apply_directory(&mut directory) };
         let vms = installed(run_dir)?;
         let mut ports: Vec<_> = vms.iter().flat_map(|vm| port::of(&vm.unit)).collect();
-        self.apply(exchange::directory(run_dir).map_err(TapServiceError::Directory)?, &ports);
+        self.apply_ports(&directory, &ports, status);
         let (faults, attached) = attach_all(&vms);
         _ = self.errors.record("synchronize MTUs, so large packets may be lost", self.mtus.sync(&attached));
         _ = self.errors.record("publish the host's addresses", host_addresses::publish(run_dir));
@@ -156,24 +170,38 @@ impl Service<'_> {
         self.report(faults)
     }
 
-    /// Installs the rules and the private networks, and publishes the result.
-    fn apply(&mut self, mut directory: Directory, ports: &[Port<'_>]) {
-        let refused = self.private.refuse(&mut directory);
-        let filtered = self.errors.record("apply the anti-spoofing rules", self.filter.sync(&directory, ports));
-        let created = self.errors.record("set up the private networks", self.private.sync(&directory, ports));
+    /// Sets up the private networks, and removes those that this host refuses from `directory`.
+    fn apply_directory(&mut self, directory: &mut Directory) -> Status {
+        let refused = self.private.refuse(directory);
+        if self.verified_at.elapsed() >= exchange::POLL_INTERVAL {
+            self.verified_at = Instant::now();
+            self.private.dns.verify(directory);
+        }
+        let created = self.errors.record("set up the private networks", self.private.sync(directory));
+        let networks = directory.networks.keys().map(|name| (name.clone(), created.clone()));
+        Status {
+            endpoint: self.private.endpoint(),
+            networks: networks.chain(refused.into_iter().map(|(name, why)| (name, Err(why)))).collect(),
+            ..Status::default()
+        }
+    }
+
+    /// Installs the rules and the DHCP leases of the taps, and publishes the completed `status`.
+    fn apply_ports(&mut self, directory: &Directory, ports: &[Port<'_>], mut status: Status) {
+        let filtered = self.errors.record("apply the anti-spoofing rules", self.filter.sync(directory, ports));
         // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.
         if filtered.is_err() && ports.iter().any(|port| super::link::index(&port.tap).is_none()) {
             return;
         }
-        let networks = directory.networks.into_keys().map(|name| (name, filtered.clone().and(created.clone())));
-        let status = Status {
-            updated_at: boot_time::now(),
-            endpoint: self.private.endpoint(),
-            networks: networks.chain(refused.into_iter().map(|(name, why)| (name, Err(why)))).collect(),
-            filtered_taps: ports.iter().filter(|_| filtered.is_ok()).map(|port| port.index).collect(),
-            filter_error: filtered.err().filter(|_| !ports.is_empty()),
-            attempts: self.filter.attempts.clone(),
-        };
+        if !directory.networks.is_empty() {
+            let leased = self.errors.record("write the DHCP leases", self.private.dns.sync_leases(ports));
+            for result in status.networks.values_mut().filter(|result| result.is_ok()) {
+                *result = filtered.clone().and(leased.clone());
+            }
+        }
+        status.filtered_taps = ports.iter().filter(|_| filtered.is_ok()).map(|port| port.index).collect();
+        status.filter_error = filtered.err().filter(|_| !ports.is_empty());
+        status.attempts.clone_from(&self.filter.attempts);
         _ = self
             .errors
             .record("publish the state of the networks", run_dir::write(&self.run_dir.network_status(), &status));

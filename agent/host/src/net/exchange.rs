@@ -21,6 +21,7 @@ const EXPIRY: Duration = Duration::from_secs(30);
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
+    /// When the service read the directory.
     pub updated_at: BootTime,
     pub endpoint: Option<Endpoint>,
     /// The private networks of the directory, each with the reason if it does not work.
@@ -54,12 +55,12 @@ impl Status {
     }
 }
 
-/// Returns the last directory, or an empty one before the agent has written any.
+/// Returns the last directory, if the agent has written one.
 ///
 /// # Errors
 /// The file is unreadable.
-pub fn directory(run_dir: &RunDir) -> Result<Directory, FileError> {
-    run_dir::read(&run_dir.network_directory()).map(Option::unwrap_or_default)
+pub fn directory(run_dir: &RunDir) -> Result<Option<Directory>, FileError> {
+    run_dir::read(&run_dir.network_directory())
 }
 
 impl RunDir {

@@ -23,7 +23,6 @@ pub(super) use links::{host_mac, is_own};
 
 use super::link;
 use super::nft::Table;
-use super::port::Port;
 use super::tap::Taps;
 use crate::run_dir::RunDir;
 
@@ -60,7 +59,7 @@ pub(super) struct PrivateNetworks {
     /// `None` if the host does not take part.
     tunnel: Option<tunnel::Tunnel>,
     forwarding: forwarding::Forwarding,
-    dns: dns::Dns,
+    pub dns: dns::Dns,
 }
 
 impl PrivateNetworks {
@@ -95,15 +94,15 @@ impl PrivateNetworks {
     }
 
     /// Creates the networks of `directory`, and removes all others. No link exists without its rules.
-    pub fn sync(&mut self, directory: &Directory, ports: &[Port<'_>]) -> io::Result<()> {
+    pub fn sync(&mut self, directory: &Directory) -> io::Result<()> {
         let wanted = links::wanted(directory);
         links::remove_others(&wanted)?;
         self.table.sync(rules::table(directory))?;
-        wanted.iter().try_for_each(links::Link::sync)?;
+        links::sync(&wanted)?;
         if let Some(tunnel) = self.tunnel.as_mut().filter(|_| !wanted.is_empty()) {
             tunnel.sync(directory)?;
         }
         self.forwarding.sync(directory)?;
-        self.dns.sync(directory, ports)
+        self.dns.sync(directory)
     }
 }

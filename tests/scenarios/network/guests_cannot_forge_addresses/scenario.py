@@ -149,6 +149,15 @@ with subtest("deleted links and rules return"):
     wait_until_passed(app, own | forged, own)
     beta.wait_until_succeeds(app.inside(f"busybox nslookup -type=a peer-0.front.internal 10.80.0.1 | grep {peer.ip}"))
 
+with subtest("so do deleted files, routes and resolver settings, and a frozen DNS server is replaced"):
+    bridge = beta.succeed("cat /sys/class/net/bx-front/ifindex")
+    beta.succeed("rm -r /run/blixard/dns /run/blixard/network", "ip route flush dev bx-front", "resolvectl revert bx-front")
+    alpha.succeed("systemctl kill --signal=STOP blixard-dns")
+    for host in hosts:
+        host.wait_until_succeeds("cd /run/blixard && ls dns/names network/directory.json"
+                                 " && timeout 2 ping -c 1 peer-0.front.internal")
+    assert beta.succeed("cat /sys/class/net/bx-front/ifindex") == bridge
+
 with subtest("a subnet that a host uses is refused there, and a removed network leaves nothing behind"):
     beta.succeed("ip addr add 10.81.0.100/25 dev br0")
     wait_for("the overlap", lambda: wait_for_problem(alpha, "network-unavailable"), lambda seen: "10.81" in seen["message"])

@@ -29,17 +29,24 @@ pub struct Events {
 }
 
 impl Events {
-    pub fn subscribe(run_dir: &RunDir) -> io::Result<Self> {
-        // Removal of a VM's files needs its own watch, because the VM's taps are already gone by then.
-        fs::create_dir_all(run_dir.vms())?;
+    pub fn subscribe() -> io::Result<Self> {
         let files = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
-        inotify::add_watch(&files, run_dir.vms(), inotify::WatchFlags::DELETE)?;
-        let of_directory = run_dir.network_directory().with_file_name("");
-        fs::create_dir_all(&of_directory)?;
-        inotify::add_watch(&files, of_directory, inotify::WatchFlags::MOVED_TO)?;
         let rules = subscribe(Some(netlink::NETFILTER), NFTABLES)
             .inspect_err(|error| eprintln!("blixard gate: cannot watch for firewall reloads: {error}"));
         Ok(Self { links: subscribe(None, LINKS_AND_ADDRESSES)?, files, rules: rules.ok() })
+    }
+
+    /// Adds the watches, also after one has ended because its folder was deleted.
+    pub fn watch_files(&self, run_dir: &RunDir) -> io::Result<()> {
+        for (folder, changes) in [
+            // Removal of a VM's files needs its own watch, because the VM's taps are already gone by then.
+            (run_dir.vms(), inotify::WatchFlags::DELETE),
+            (run_dir.network_directory().with_file_name(""), inotify::WatchFlags::MOVED_TO),
+        ] {
+            fs::create_dir_all(&folder)?;
+            inotify::add_watch(&self.files, folder, changes)?;
+        }
+        Ok(())
     }
 
     /// Waits for a relevant event and drains the queues. Returns whether a table of Blixard may have changed.

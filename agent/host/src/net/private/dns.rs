@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::fs::{self, Permissions};
 use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,36 +21,56 @@ const UNIT: &str = "blixard-dns.service";
 const PID_FILE: &str = "/run/blixard-dns/pid";
 /// It exists if the host uses systemd-resolved.
 const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
+/// A query for the TXT record `version.bind` of the class CHAOS, which dnsmasq does not forward.
+const PROBE: &[u8] = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x07version\x04bind\0\0\x10\0\x03";
 
+#[derive(Default)]
 pub struct Dns {
     folder: PathBuf,
     config: Applied,
-    records: Applied,
+    names: Applied,
+    leases: Applied,
     resolved: Applied,
+    /// It receives the response to the last probe.
+    probe: Option<UdpSocket>,
+    lost_probes: u32,
 }
 
 impl Dns {
     pub fn new(run_dir: &RunDir) -> Self {
         let folder = run_dir.taps().with_file_name("dns");
         let config = Applied(fs::read_to_string(folder.join("dnsmasq.conf")).ok());
-        Self { folder, config, records: Applied::default(), resolved: Applied::default() }
+        Self { folder, config, ..Self::default() }
     }
 
-    pub fn sync(&mut self, directory: &Directory, ports: &[Port<'_>]) -> io::Result<()> {
-        let is_running = Path::new(PID_FILE).exists();
+    /// Makes the next [`Self::sync`] restart a server that does not respond, and restore lost files and settings.
+    pub fn verify(&mut self, directory: &Directory) {
+        let is_lost = self.probe.take().is_some_and(|socket| socket.recv(&mut [0]).is_err());
+        self.lost_probes = if is_lost { self.lost_probes + 1 } else { 0 };
         if directory.networks.is_empty() {
-            return if is_running { systemctl(&["stop"]) } else { Ok(()) };
+            return;
         }
+        if is_lost || ["dnsmasq.conf", "names", "leases"].iter().any(|name| !self.folder.join(name).exists()) {
+            [self.config, self.names, self.leases] = Default::default();
+        }
+        if Path::new(RESOLVED_SOCKET).exists() && !has_routed_domains(directory) {
+            self.resolved = Applied::default();
+        }
+    }
+
+    pub fn sync_leases(&mut self, ports: &[Port<'_>]) -> io::Result<()> {
+        self.leases.sync(leases(ports), |leases| write(&self.folder, "leases", leases).and_then(|()| reload()))
+    }
+
+    pub fn sync(&mut self, directory: &Directory) -> io::Result<()> {
+        let is_running = Path::new(PID_FILE).exists();
+        let Some(first) = directory.networks.values().next() else {
+            return if is_running { systemctl(&["stop"]) } else { Ok(()) };
+        };
         if !is_running {
             self.config = Applied::default();
         }
-        let names = names(directory);
-        let leases = leases(ports);
-        self.records.sync([&*names, &leases].concat(), |_| {
-            write(&self.folder, "names", &names)?;
-            write(&self.folder, "leases", &leases)?;
-            if is_running { systemctl(&["kill", "--kill-whom=main", "--signal=HUP"]) } else { Ok(()) }
-        })?;
+        self.names.sync(names(directory), |names| write(&self.folder, "names", names).and_then(|()| reload()))?;
         let config = config(directory);
         self.config.sync(config.clone(), |config| {
             write(&self.folder, "dnsmasq.conf", config).and_then(|()| systemctl(&["restart"]))
@@ -60,8 +81,22 @@ impl Dns {
         {
             eprintln!("blixard gate: this host cannot resolve the names of private networks: {error}");
         }
-        Ok(())
+        if self.probe.is_none() {
+            self.probe = Some(send_probe(first.settings.subnet.gateway())?);
+        }
+        if self.lost_probes > 1 { Err(io::Error::other("its DNS and DHCP server does not respond")) } else { Ok(()) }
     }
+}
+
+fn send_probe(server: Ipv4Addr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((server, 0))?;
+    socket.set_nonblocking(true)?;
+    socket.send_to(PROBE, (server, 53))?;
+    Ok(socket)
+}
+
+fn reload() -> io::Result<()> {
+    if Path::new(PID_FILE).exists() { systemctl(&["kill", "--kill-whom=main", "--signal=HUP"]) } else { Ok(()) }
 }
 
 fn systemctl(action: &[&str]) -> io::Result<()> {
@@ -122,6 +157,13 @@ fn names(directory: &Directory) -> String {
 fn leases(ports: &[Port<'_>]) -> String {
     let private = ports.iter().filter(|port| matches!(port.segment, Segment::Private(_)));
     private.filter_map(|port| Some(format!("{},id:*,{},infinite\n", port.mac.as_ref()?, port.ips.first()?))).collect()
+}
+
+fn has_routed_domains(directory: &Directory) -> bool {
+    directory.networks.keys().all(|name| {
+        run_tool(Command::new("resolvectl").args(["domain", &name.bridge()]), "")
+            .is_ok_and(|domains| domains.contains(&name.domain()))
+    })
 }
 
 /// Makes systemd-resolved ask dnsmasq for the networks' domains, and for no others.

@@ -115,16 +115,22 @@ fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
 
 pub fn remove_others(wanted: &[Link]) -> io::Result<()> {
     for name in names_in(SYS_CLASS_NET.as_ref())? {
-        if is_own(&name) && wanted.iter().all(|link| link.name != name) {
+        let may_be_own = name == TUNNEL || name.starts_with("bx");
+        if may_be_own && is_own(&name) && wanted.iter().all(|link| link.name != name) {
             run_tool(Command::new("ip").args(["link", "delete", "dev", &name]), "")?;
         }
     }
     Ok(())
 }
 
+pub fn sync(wanted: &[Link]) -> io::Result<()> {
+    let addresses = addresses()?;
+    wanted.iter().try_for_each(|link| link.sync(&addresses))
+}
+
 impl Link {
     /// Creates or corrects the link. It changes nothing that is right, because each change wakes the tap service.
-    pub fn sync(&self) -> io::Result<()> {
+    fn sync(&self, addresses: &[(String, Ipv4Addr, u8)]) -> io::Result<()> {
         let Self { name, kind, mtu, .. } = self;
         let mac = self.mac.as_ref().map(|mac| format!("address {mac}")).unwrap_or_default();
         let master = self.master.as_ref().map(|bridge| format!("master {bridge}")).unwrap_or_default();
@@ -136,16 +142,30 @@ impl Link {
             _ = writeln!(batch, "link set dev {name} group {GROUP} mtu {mtu} {mac} {master} up");
         }
         let present: BTreeSet<_> =
-            addresses()?.into_iter().filter(|(link, ..)| link == name).map(|(_, ip, prefix)| (ip, prefix)).collect();
-        if present != self.addresses.iter().copied().collect() {
-            batch.extend(present.iter().map(|(ip, prefix)| format!("address delete {ip}/{prefix} dev {name}\n")));
-            batch.extend(self.addresses.iter().map(|(ip, prefix)| format!("address add {ip}/{prefix} dev {name}\n")));
+            addresses.iter().filter(|(link, ..)| link == name).map(|(_, ip, prefix)| (*ip, *prefix)).collect();
+        let wanted: BTreeSet<_> = self.addresses.iter().copied().collect();
+        for (ip, prefix) in present.difference(&wanted) {
+            _ = writeln!(batch, "address delete {ip}/{prefix} dev {name}");
+        }
+        for (ip, prefix) in self.addresses.iter().filter(|address| !present.contains(address)) {
+            _ = writeln!(batch, "address add {ip}/{prefix} dev {name}");
+        }
+        if batch.is_empty() {
+            batch.extend(self.missing_route());
         }
         if batch.is_empty() {
             return Ok(());
         }
         let result = run_tool(Command::new("ip").args(["-batch", "-"]), &batch);
         result.map(drop).map_err(|error| io::Error::other(format!("cannot set up {name} ({kind}): {error}")))
+    }
+
+    /// Returns the command that restores the route to the link's subnet, if another program has removed it.
+    fn missing_route(&self) -> Option<String> {
+        let (ip, prefix) = self.addresses.first()?;
+        let base = ip & Ipv4Addr::from_bits(u32::MAX << (32 - prefix));
+        let exists = routes::all().iter().any(|route| route.link == self.name && route.destination == base);
+        (!exists).then(|| format!("route append {base}/{prefix} dev {} proto kernel src {ip}\n", self.name))
     }
 
     fn is_configured(&self) -> bool {
