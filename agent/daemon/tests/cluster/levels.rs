@@ -7,7 +7,7 @@ use blixard_core::driver::LogStore as _;
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Level, Timestamp};
 use blixard_daemon::agent::AgentOptions;
-use blixard_proto::api::{Node, StatusReply, StatusRequest, Upgrade};
+use blixard_proto::api::{ManifestRequest, Node, StatusReply, StatusRequest, Upgrade};
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use raft::eraftpb::{self, HardState};
 
@@ -72,6 +72,9 @@ async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit()
             "alpha does not support the next level"
         );
     }
+    let request = ManifestRequest { json: manifest(&[("web", "")]), from: String::new() };
+    let plan = beta.client().await.plan(request).await.unwrap().into_inner();
+    assert!(plan.settings.concat().contains("first upgrade Blixard on alpha"), "{plan:?}");
     alpha.stop().await;
     hosts[0].traits = newer();
     let alpha = hosts[0].start();

@@ -14,13 +14,19 @@ use tonic::Status;
 
 use super::manifests::parse_manifest;
 use super::what_if::forecast_of;
-use crate::api::view::manifest_plan;
+use crate::api::view::{manifest_plan, upgrade};
 use crate::api::{Service, in_background, refusal_status};
 
 impl Service {
     pub(crate) async fn plan_manifest(&self, json: Vec<u8>) -> Result<proto::PlanReply, Status> {
         let manifest = in_background(move || parse_manifest(&json)).await?;
-        self.with_copy(move |state, raft_status| manifest_changes(state, raft_status, &manifest)).await
+        let outlook = self.handle()?.outlook();
+        self.with_copy(move |state, raft_status| {
+            let mut reply = manifest_changes(state, raft_status, &manifest)?;
+            reply.settings.extend(outlook.and_then(|outlook| upgrade::precondition(state, &outlook, &manifest)));
+            Ok(reply)
+        })
+        .await
     }
 }
 

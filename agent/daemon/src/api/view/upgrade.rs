@@ -1,6 +1,8 @@
 //! The cluster's next feature level, and the hosts that block it.
 
 use blixard_cluster::server::TICK;
+use blixard_core::format;
+use blixard_core::manifest::Manifest;
 use blixard_core::state::State;
 use blixard_core::types::Timestamp;
 use blixard_core::upgrade::PendingUpgrade;
@@ -15,6 +17,15 @@ pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto
         waits_for: outlook.lacking.iter().map(|node| state.name_of(*node)).collect(),
         rises_at: outlook.rises_in.map_or(0, |ticks| now.0.saturating_add(ticks.saturating_mul(tick_ms))),
     }
+}
+
+/// Returns the line of a plan whose manifest cannot be applied until agents are upgraded.
+pub fn precondition(state: &State, outlook: &PendingUpgrade, manifest: &Manifest) -> Option<String> {
+    let level = format::level_of(manifest);
+    (Some(level) > state.level() && !outlook.lacking.is_empty()).then(|| {
+        let lacking = state.names_of(&outlook.lacking);
+        format!("first upgrade Blixard on {lacking}: the manifest requires feature level {level}")
+    })
 }
 
 /// Returns a problem if manifests are waiting for agent upgrades.
