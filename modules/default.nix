@@ -10,6 +10,7 @@
     ./host/directory-shares.nix
     ./host/disabled.nix
     ./host/firewall.nix
+    ./host/forwarding.nix
     ./cluster/images.nix
     ./host/interface-names.nix
     ./host/macvtap.nix
@@ -24,6 +25,8 @@
     ./cluster/scheduling.nix
     ./host/runners.nix
     ./host/secret.nix
+    ./cluster/services.nix
+    ./host/services.nix
     ./host/settings.nix
     ./cluster/shared-storage.nix
     ./host/shared-storage.nix

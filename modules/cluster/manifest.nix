@@ -305,7 +305,12 @@ in
             vms = mapAttrs (_: vm: entry vm // optional vm // settings vm) cfg.vms;
           }
           // filterAttrs (_: value: value != { }) {
-            inherit (cfg.rendered) antiSpoofing networks privateNetworks;
+            inherit (cfg.rendered)
+              antiSpoofing
+              networks
+              privateNetworks
+              services
+              ;
           };
     };
   };

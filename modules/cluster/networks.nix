@@ -19,7 +19,8 @@ let
       example = "10.80.0.0/24";
       description = ''
         Subnet within 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16 that no host uses or routes to otherwise. A /24 has
-        room for 189 instances. After a change, VMs whose address no longer fits are disconnected until they restart.
+        room for 189 instances and services. After a change, VMs whose address no longer fits are disconnected until they
+        restart.
       '';
     };
     nat = mkOption {

@@ -17,7 +17,9 @@ let
       );
       instances = lib.foldlAttrs (
         sum: _: vm:
-        sum + vm.replicas * lib.count (own: own == name) vm.network
+        sum
+        + vm.replicas * lib.count (own: own == name) vm.network
+        + (if vm.service.enable && vm.service.network == name then 1 else 0)
       ) 0 vms;
     in
     optional (name == "default" || builtins.match "[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?" name == null) ''
@@ -33,7 +35,7 @@ let
       Choose another subnet.
     ''
     ++ optional (instances > capacity subnet) ''
-      the subnet ${subnet} has room for ${toString (capacity subnet)} instances, but ${toString instances} are declared.
+      the subnet ${subnet} has room for ${toString (capacity subnet)} instances and services, but ${toString instances} are declared.
       Choose a shorter prefix.
     '';
 

@@ -63,6 +63,7 @@ let
         ./vm-image.nix
         ./vm-migration.nix
         ./vm-placement.nix
+        ./vm-service.nix
         ./vm-shared-storage.nix
         ./vm-volumes.nix
         { options = import ./vm-settings.nix { inherit lib; }; }

@@ -83,6 +83,15 @@ let
       };
     };
 
+  # A guest gets the address of its service at boot, so enabling that must change the runner.
+  withService =
+    vm: microvm:
+    optionalAttrs vm.service.enable {
+      binScripts = microvm.binScripts // {
+        blixard-service = "#: ${toString vm.service.network}";
+      };
+    };
+
   # The host grows images and detects changed names by this list; see docs/reference/runner-contract.md.
   withVolumeList =
     vm: microvm:
@@ -150,4 +159,5 @@ lib.foldl' (microvm: step: microvm // step vm microvm) vm.evaluated.config.micro
   withVolumeList
   withFirecrackerFlush
   withSnapshotBeforeUpdate
+  withService
 ]

@@ -31,6 +31,13 @@ let
     -A blixard-forward -o bx-+ -j ACCEPT
   '';
 
+  # A published port may lead from any interface to a bridge. The tap service's translation decides what passes.
+  ofServices = optionalString (cfg.rendered.services != { }) (
+    forEachBridge (bridge: ''
+      -A blixard-forward -o ${bridge} -m conntrack --ctstate DNAT -j ACCEPT
+      -A blixard-forward -i ${bridge} -m conntrack --ctstate DNAT -j ACCEPT'')
+  );
+
   # Docker sets the policy of iptables' FORWARD chain to DROP, whichever backend the NixOS firewall uses. The jump is appended,
   # so that DOCKER-USER and the administrator's rules come first. `-m physdev` is avoided because it loads br_netfilter.
   allowForward = iptables: ''
@@ -39,7 +46,7 @@ let
     :blixard-forward - [0:0]
     ${
       forEachBridge (bridge: "-A blixard-forward -i ${bridge} -o ${bridge} -j ACCEPT")
-    }${ofPrivateNetworks}COMMIT
+    }${ofPrivateNetworks}${ofServices}COMMIT
     END
     ${iptables} --wait -C FORWARD -j blixard-forward 2> /dev/null || ${iptables} --wait -A FORWARD -j blixard-forward
   '';

@@ -52,33 +52,7 @@ let
   keepAccepting =
     rule: "ip46tables -C INPUT ${rule} -j ACCEPT 2> /dev/null || ip46tables -I INPUT ${rule} -j ACCEPT";
   isAlone = lib.length cfg.settings.cluster.servers == 1 && cfg.settings.node.address == null;
-  disablesForwarding =
-    lib.filter
-      (
-        key:
-        lib.elem (config.boot.kernel.sysctl.${key} or null) [
-          false
-          0
-          "0"
-        ]
-      )
-      [
-        "net.ipv4.conf.all.forwarding"
-        "net.ipv4.conf.default.forwarding"
-        "net.ipv4.ip_forward"
-      ];
-  hostAddresses =
-    map (server: lib.last (lib.splitString "@" server)) cfg.settings.cluster.servers
-    ++ lib.remove null [
-      cfg.settings.node.address
-      (networking.defaultGateway.address or null)
-    ]
-    ++ lib.concatMap (
-      interface: map (own: "${own.address}/${toString own.prefixLength}") interface.ipv4.addresses
-    ) (lib.attrValues networking.interfaces)
-    ++ lib.concatMap (network: network.address ++ network.gateway) (
-      lib.attrValues config.systemd.network.networks
-    );
+  hostAddresses = import ../lib/host-addresses.nix { inherit lib; } config;
   ofNetwork =
     name: network:
     map (address: ''
@@ -91,14 +65,6 @@ let
     ++ optional (!mayBeOpen && !isAlone) ''
       the firewall blocks UDP port ${toString port}, so private networks cannot reach other hosts.
       Set services.blixard.openFirewall = true, or open that port for the other hosts.
-    ''
-    ++ optional (networking.nftables.enable && networking.nftables.flushRuleset) ''
-      each reload of nftables would remove the NAT and the isolation of private networks for a moment.
-      Set networking.nftables.flushRuleset = false.
-    ''
-    ++ optional (firewall.enable && backend == "firewalld") ''
-      firewalld would block DHCP, DNS and NAT on private networks.
-      Set networking.firewall.backend to "nftables" or "iptables".
     ''
     ++
       optional
@@ -116,11 +82,7 @@ let
     ++ optional (lib.elem port innerPorts) ''
       UDP port ${toString port} is used within the tunnel.
       Set services.blixard.tunnel.port to another.
-    ''
-    ++ map (key: ''
-      ${key} is off, so guests on private networks cannot reach the outside.
-      Remove it from boot.kernel.sysctl.
-    '') disablesForwarding;
+    '';
 
   dnsOptions = [
     "--conf-file=${dnsFiles}/dnsmasq.conf"
@@ -173,8 +135,6 @@ in
         "vxlan"
         "wireguard"
       ];
-      # Stronger than the default of NixOS, and weaker than a user's setting.
-      boot.kernel.sysctl."net.ipv4.conf.all.forwarding" = lib.mkOverride 900 true;
 
       networking.firewall = {
         allowedUDPPorts = optional cfg.openFirewall port;

@@ -348,6 +348,7 @@ in
       stopIfChanged = false;
       wantedBy = [ "multi-user.target" ];
       path = [
+        pkgs.conntrack-tools
         pkgs.iproute2
         pkgs.nftables
       ];

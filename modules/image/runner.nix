@@ -94,6 +94,7 @@ let
     )
     // listFile "bridges" (map (interface: "${interface.id} ${interface.bridge}") (having "bridge"))
     // listFile "addresses" (map (interface: "${interface.mac} ${interface.id}") (having "network"))
+    // listFile "service" (optional vm.service.enable (toString vm.service.network))
     // listFile "credentials" (lib.mapAttrsToList (name: path: "${name} ${path}") vm.credentials)
     // listFile "cloud-init" (
       map (file: "${file} share/cloud-init/${file}") (lib.attrNames cloudInit)

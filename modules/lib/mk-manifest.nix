@@ -29,6 +29,7 @@ let
         ../cluster/private-networks.nix
         ../cluster/replication.nix
         ../cluster/scheduling.nix
+        ../cluster/services.nix
         ../cluster/shared-storage.nix
         ../cluster/vms.nix
         ../cluster/warnings.nix
@@ -56,6 +57,7 @@ if failed == [ ] then
         privateNetworks
         renamedInterfaces
         runners
+        services
         sharedInstances
         uses
         ;

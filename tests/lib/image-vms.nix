@@ -73,8 +73,9 @@ in
         interfaces = [ { } ];
       };
       network = "backend";
+      service.enable = true;
       memoryMiB = 768;
-      ready = "exec:grep 1370 /sys/class/net/eth1/mtu && grep 'DNS=.*10.80.0.1' /run/systemd/netif/state && ip route | grep 'via 10.80.0.1' && ip route get 192.0.2.1 | grep eth0";
+      ready = "exec:grep 1370 /sys/class/net/eth1/mtu && grep 'DNS=.*10.80.0.1' /run/systemd/netif/state && ip route | grep 'via 10.80.0.1' && ip address show eth1 | grep 10.80.0.190/32 && ip route get 10.80.0.1 | grep 'src 10.80.0.2' && ip route get 192.0.2.1 | grep eth0";
     };
     # An imported machine, with the hardware that Proxmox gives it by default.
     imported = emulated // {

@@ -171,7 +171,7 @@ let
       inherit (rendered host) manifest;
     in
     {
-      inherit (manifest) networks privateNetworks;
+      inherit (manifest) networks privateNetworks services;
       vms = lib.mapAttrs (name: vm: {
         entry = removeAttrs manifest.vms.${name} [ "runners" ];
         inherit (lib.head vm.runners) files;

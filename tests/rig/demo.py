@@ -15,12 +15,12 @@ import time
 from pathlib import Path
 from typing import Any
 
+import services
 from cache import CACHE, tell
 from driver import Rig, prepare, show_hosts
 from host import shell_in
 from install import agent_binary
 from isolation import find_host, is_isolated, isolate
-from load import Load
 from machine import Failure, Machine
 
 import prelude  # noqa: E402 (found through store's path)
@@ -57,6 +57,7 @@ def show_status(host: Machine) -> None:
 
 def show(rig: Rig) -> None:
     say("starting alpha, beta and gamma: each runs its own systemd, on a private network")
+    services.prepare(rig.machines)
     rig.start_all()
     cluster = prelude.wait_for_cluster(rig.machines)
     say(f"the cluster has formed: {cluster['leader']} is the leader in term {cluster['term']}")
@@ -73,6 +74,7 @@ def show(rig: Rig) -> None:
     wanted["vms"]["web"]["minHealthySeconds"] = 0
     migrate(rig, wanted)
     add_database(rig, wanted)
+    publish(rig, wanted)
     lost, kept = prelude.wait_until_in_sync(rig.machines, DATABASE)
     say(f"{DATABASE} is running on {lost.name}, and the copy of its volume on {kept.name} is in sync")
     # The power failure should affect the database and one replica.
@@ -133,15 +135,24 @@ def add_database(rig: Rig, wanted: dict[str, Any]) -> None:
     prelude.apply(rig.machines[0], wanted)
 
 
+def publish(rig: Rig, wanted: dict[str, Any]) -> None:
+    say(f"publishing web on the floating address {services.FLOATING}, which restarts no VM")
+    wanted["vms"]["web"]["ready"] = f"http://{prelude.address('web-0')}/"
+    wanted["services"] = {"web": {"publish": [{"address": services.FLOATING, "port": 80, "guestPort": 80}]}}
+    prelude.apply(rig.machines[0], wanted)
+    prelude.wait_for("the service", lambda: prelude.status(rig.machines[0]),
+                     lambda seen: seen["healthy"] and not seen["updates"] and seen["services"][0]["ready"] == REPLICAS)
+
+
 def update(rig: Rig, hosts: list[Machine], wanted: dict[str, Any]) -> None:
     """Have the VM take a changed declaration while a client asks it all the time."""
     rig.network.attach_rig()
-    client = Load(REPLICAS)
+    hosts[0].wait_until_succeeds(f"curl --silent --fail --max-time 5 {services.FLOATING}")
+    client = services.Client(services.FLOATING, 80)
     client.start()
-    say("updating web with a new runner and a readiness check, while a client sends requests continuously")
+    say(f"updating web with a new runner, while a client sends requests to {services.FLOATING} and never retries")
     web = wanted["vms"]["web"]
     web["runners"] = [[prelude.add_changed_runner(host, runner) for host in hosts][0] for runner in web["runners"]]
-    web["ready"] = f"http://{prelude.address('web-0')}/"
     prelude.apply(hosts[0], wanted)
     show_status(hosts[0])
     prelude.wait_for(
@@ -151,9 +162,8 @@ def update(rig: Rig, hosts: list[Machine], wanted: dict[str, Any]) -> None:
     )
     client.end()
     show_status(hosts[0])
-    say(f"both replicas were updated, one at a time: {client.answered} requests succeeded "
-        f"({client.failed_over.total()} of them after a failover to the other replica), {len(client.lost)} were lost")
-    assert client.answered and not client.lost, "an update must not lose requests"
+    say(f"both replicas were updated, one at a time: {client.succeeded} requests succeeded, {len(client.lost)} were lost")
+    assert client.succeeded and not client.lost, "an update must not lose requests"
 
 
 def run(keep: bool) -> int:
@@ -172,7 +182,7 @@ def run(keep: bool) -> int:
     if not keep:
         say(f"done. To explore, run tests/demo --keep, then tests/demo --shell {up}")
         return 0
-    say(LOOK_AROUND.format(up=up, lost=lost, web=prelude.address("web-1"), own=prelude.address(OWN), runner=rig.runners[OWN]))
+    say(LOOK_AROUND.format(up=up, lost=lost, web=services.FLOATING, own=prelude.address(OWN), runner=rig.runners[OWN]))
     while True:
         signal.pause()
 

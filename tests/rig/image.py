@@ -21,6 +21,7 @@ PACKAGES = """
     nix-bin socat busybox-static openssh-client dropbear-bin sqlite3 e2fsprogs
     fdisk qemu-utils xz-utils avahi-daemon libnss-mdns nftables rclone
     qemu-system-x86 ovmf virtiofsd restic dnsmasq-base wireguard-tools wireguard-go systemd-resolved iperf3
+    conntrack haproxy wrk
 """.split()
 # QEMU is that of the backports, as new as on NixOS. SUITE's own is the oldest that can migrate guests and replicate volumes.
 # The guests have the kernel of the previous release, which needs less memory.
@@ -43,6 +44,7 @@ MASKED = """
     apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer
     systemd-tmpfiles-clean.timer avahi-daemon.service avahi-daemon.socket systemd-sysusers.service systemd-initctl.socket
     systemd-tmpfiles-setup-dev.service systemd-remount-fs.service systemd-user-sessions.service dev-mqueue.mount
+    haproxy.service
     sys-fs-fuse-connections.mount run-lock.mount ldconfig.service systemd-journal-catalog-update.service systemd-update-done.service
 """.split()
 

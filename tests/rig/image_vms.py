@@ -37,7 +37,7 @@ def image_manifest(hosts: Sequence[BaseMachine], sources: Mapping[str, str]) -> 
         vms[name] = vm["entry"] | {"runners": [runner]}
     carried: dict[str, Any] = json.loads(hosts[0].succeed("cat /etc/blixard/manifest.json"))
     if any("backend" in vm.get("addresses", []) for vm in vms.values()):
-        carried["privateNetworks"] = rendered["privateNetworks"]
+        carried |= {"privateNetworks": rendered["privateNetworks"], "services": rendered["services"]}
     return carried | {"vms": vms, "networks": rendered["networks"]}
 
 

@@ -12,7 +12,7 @@ PACKAGES = {
     "bzip2": "bzip2", "coreutils": "coreutils", "curl": "curl", "findutils": "findutils", "gnugrep": "grep", "gnused": "sed",
     "gzip": "gzip", "iproute2": "iproute2", "lz4": "lz4", "nftables": "nftables", "nix": "nix-bin",
     "openssh": "openssh-client", "qemu": "qemu-utils", "rclone": "rclone", "restic": "restic", "systemd": "systemd",
-    "wireguard": "wireguard-tools", "xz": "xz-utils", "zstd": "zstd",
+    "conntrack": "conntrack", "wireguard": "wireguard-tools", "xz": "xz-utils", "zstd": "zstd",
 }
 # Debian has these in other packages.
 MORE_PROGRAMS = {"coreutils": ["/usr/bin/kill"], "systemd": ["/usr/bin/resolvectl"]}

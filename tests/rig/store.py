@@ -17,9 +17,9 @@ from observer import LIVES
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent))
 
-from prelude import ADDRESSES, address, poll_interval, within_limit  # noqa: E402 (scenarios can't import)
+from prelude import ADDRESSES, add_changed_runner, address, poll_interval, within_limit  # noqa: E402 (scenarios can't import)
 
-__all__ = ["MOBILE", "address", "mac", "poll_interval", "store", "within_limit"]
+__all__ = ["MOBILE", "add_changed_runner", "address", "mac", "poll_interval", "store", "within_limit"]
 
 GUEST_MEMORY_MIB = 96  # with 64 the kernel image no longer fits
 EXTRA_MEMORY_MIB = 32  # for a guest with more modules and programs
@@ -32,7 +32,7 @@ WORKLOADS = {"ledger": "ledger", "vault": "ledger", "shop": "database", "disks":
 BUILD = """
     mount --bind "$1/nix" "$2/nix"
     mount -t tmpfs tmpfs "$2/mnt"; mkdir "$2/mnt/parts" "$2/mnt/microvm" "$2/mnt/programs"
-    for program in count identity pulse records; do cc -O2 -static -s -o "$2/mnt/programs/$program" "$4/guest/$program.c" -lresolv; done
+    for program in count identity pulse records requests; do cc -O2 -static -s -o "$2/mnt/programs/$program" "$4/guest/$program.c" -lresolv; done
     mount --bind "$3" "$2/mnt/parts"; mount --bind "$4" "$2/mnt/microvm"
     mount -t proc proc "$2/proc"; mount -t tmpfs tmpfs "$2/tmp"; mount -t tmpfs tmpfs "$2/root"
     mount --rbind /dev "$2/dev"

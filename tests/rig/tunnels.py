@@ -1,9 +1,12 @@
 """Gives container hosts what NixOS provides for private networks: WireGuard, forwarding and systemd-resolved."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 from host import Host
 from image import put
+from machine import Machine
+from store import add_changed_runner, mac
 
 # The machine's kernel may lack WireGuard. The tap service adopts a link that exists.
 WIREGUARD = """[Service]
@@ -24,3 +27,14 @@ def prepare(hosts: Iterable[Host]) -> None:
         (units / "systemd-resolved.service").unlink()
         (host.root / "etc/resolv.conf").unlink(missing_ok=True)
         put(host.root / "etc/resolv.conf", "nameserver 127.0.0.53\n")
+
+
+def attached(hosts: Sequence[Machine], name: str, spec: dict[str, Any]) -> dict[str, Any]:
+    """Does to a VM with prebuilt runners what `network = "backend"` does to a guest."""
+    runners = []
+    for replica, runner in enumerate(spec["runners"]):
+        tap = f"vm-{name}-{replica}"
+        lists = f"echo '#: {tap} bx-backend' > blixard-bridges; echo '#: {mac(tap[3:])} {tap}' > blixard-addresses"
+        (changed,) = {add_changed_runner(host, runner, f"cd bin; {lists}") for host in hosts}
+        runners.append(changed)
+    return spec | {"runners": runners, "needs": ["network:backend"], "addresses": ["backend"]}

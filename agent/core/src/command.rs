@@ -6,6 +6,7 @@
 //! It is never forwarded, and `apply` rejects it in any other term.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,7 @@ use crate::format::{self, Unreadable};
 use crate::manifest::{LiveMode, Manifest, VmSpec};
 use crate::migration;
 use crate::replication::{CopyReport, StandbyDecision};
+use crate::service::floating;
 use crate::types::{
     Address, Attempt, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId,
     NodeRole, Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
@@ -435,6 +437,11 @@ pub enum Command {
     StepShutdown {
         began: Timestamp,
         step: ShutdownStep,
+    },
+    /// Decision: gives a floating address a holder, or makes the holder release it.
+    DecideFloating {
+        address: Ipv4Addr,
+        decision: floating::Decision,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

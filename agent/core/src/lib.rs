@@ -15,6 +15,7 @@ pub mod reconcile;
 pub mod refusal;
 pub mod replication;
 pub mod schedule;
+pub mod service;
 pub mod state;
 pub mod types;
 pub mod unit;

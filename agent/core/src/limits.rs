@@ -52,6 +52,11 @@ limits! {
     PRIVATE_NETWORKS = 32, "networks", "`privateNetworks`";
     PRIVATE_NETWORK_NAME = types::NetworkName::MAX_CHARS, "characters", "name of a private network";
     TUNNEL_HOSTS = types::HostSlot::COUNT as usize, "hosts", "hosts with private networks";
+    SERVICES = 256, "services", "`services`";
+    PUBLISHED_PORTS = 1024, "ports", "`publish` of all services";
+    FLOATING_ADDRESSES = 64, "addresses", "floating addresses";
+    SERVICE_TARGETS = 10_000, "targets", "replicas times the published ports and internal addresses of their services";
+    LEAVE_TIME = manifest::services::MAX_LEAVE_SECONDS as usize, "seconds", "`leaveSeconds`";
 
     VM_NAME = types::MAX_VM_NAME, "characters", "VM or task name";
     REPLICAS = 1000, "replicas", "`runners`";

@@ -19,6 +19,7 @@ mod migration;
 pub mod networks;
 pub mod nodes;
 mod placement;
+pub mod services;
 mod violation;
 mod vm;
 mod volumes;
@@ -36,6 +37,7 @@ pub use migration::{LiveMode, MigrationPolicy};
 pub use networks::{AntiSpoofing, Networks, PrivateNetwork, PrivateNetworks};
 pub use nodes::DeclaredNode;
 pub use placement::{PlacementRules, RuleViolation};
+pub use services::{Protocol, PublishedPort, Service, Services};
 pub use violation::{InvalidField, Violation};
 pub use vm::{Constraints, VmSpec};
 pub use volumes::VolumePolicy;
@@ -75,6 +77,8 @@ pub struct Manifest {
     pub private_networks: PrivateNetworks,
     #[serde(default, with = "format::since_9")]
     pub anti_spoofing: AntiSpoofing,
+    #[serde(default, with = "format::since_9")]
+    pub services: Services,
 }
 
 /// Why a file is not a valid manifest.
@@ -164,6 +168,7 @@ impl Manifest {
             networks: self.networks.clone(),
             private_networks: self.private_networks.clone(),
             anti_spoofing: self.anti_spoofing.clone(),
+            services: self.services.clone(),
         }
     }
 
@@ -179,6 +184,7 @@ impl Manifest {
         self.cluster.validate()?;
         nodes::validate(&self.nodes)?;
         networks::validate(self)?;
+        services::validate(self)?;
         let mut total = Resources::default();
         let mut owners = BTreeMap::new();
         let path = |vm: &VmName, replica: usize| format!("vms.{vm}.runners[{replica}]");

@@ -4,7 +4,7 @@
 //!
 //! 1. No guest can claim an address of a host.
 //! 2. On a private network, a guest sends only from its own addresses, from its first frame on. It reaches no other
-//!    private network, and no port of a host except DHCP and DNS.
+//!    private network, and no port of a host except DHCP, DNS and published ones.
 //! 3. Its frames leave the host only encrypted, to a member's current key, or translated by the gateway.
 //! 4. The kernel forwards without any process or a quorum. Only changes wait for them.
 //! 5. A fault of a tunnel stops no VM. It only restricts new placements.
@@ -18,6 +18,7 @@ pub use probe::PathMonitor;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::{AntiSpoofing, PrivateNetwork};
+use crate::service::ServiceDirectory;
 use crate::types::{
     Address, AddressRange, HostSlot, InstanceId, Level, NetworkName, NodeId, NodeName, TunnelKey, VmName,
 };
@@ -73,6 +74,7 @@ pub struct Directory {
     /// `None` until this host has registered a tunnel, or if all slots are taken.
     pub slot: Option<HostSlot>,
     pub peers: BTreeMap<NodeId, Peer>,
+    pub services: ServiceDirectory,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -100,6 +102,11 @@ pub struct Peer {
 }
 
 impl Directory {
+    /// Returns the addresses that no guest may claim.
+    pub fn protected_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.host_addresses.keys().copied().chain(self.services.floating_addresses().map(IpAddr::V4))
+    }
+
     /// Returns the largest packet of a guest that the tunnel must carry, or `None` without private networks.
     pub fn largest_mtu(&self) -> Option<u16> {
         self.networks.values().map(|network| network.settings.mtu).max()

@@ -19,6 +19,7 @@ use crate::state::{Placement, State, TRANSIT_SINCE};
 use crate::types::{Failover, Generation, InstanceId, NodeId, Timestamp};
 
 mod clock;
+pub mod floating;
 pub mod maintenance;
 mod pass;
 pub mod placement;

@@ -5,6 +5,7 @@
 //! `cluster::consistency` verifies. A refused command leaves the state unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use packed::Packed;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,7 @@ use crate::format;
 use crate::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
 use crate::network::Directory;
 use crate::refusal::Refusal;
+use crate::service::floating::Holder;
 use crate::types::{
     Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, HostSlot, InstanceId, Level, NodeId, NodeName,
     NodeRole, RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, UserName, VmName,
@@ -30,10 +32,12 @@ mod cluster;
 mod cost;
 mod dispatch;
 mod events;
+mod floating;
 mod index;
 mod networks;
 mod packed;
 mod rows;
+mod services;
 mod sessions;
 mod storage;
 mod table;
@@ -150,6 +154,11 @@ pub struct Cluster {
     pub storage_ids: BTreeMap<String, Hash>,
     #[serde(default, with = "crate::format::since_8")]
     pub shutdown: Option<Shutdown>,
+    /// The internal addresses of services.
+    #[serde(default, with = "crate::format::since_9")]
+    pub service_addresses: BTreeMap<VmName, Ipv4Addr>,
+    #[serde(default, with = "crate::format::since_9")]
+    pub floating: BTreeMap<Ipv4Addr, Holder>,
 }
 
 /// The last id allocated of each kind. Ids start at 1 and are never reused.
@@ -287,6 +296,9 @@ impl State {
         if self.may_change_directories(&dirty) {
             nodes.extend(self.nodes.iter().filter(|(_, node)| node.raft.is_none()).map(|(id, _)| id));
         }
+        if dirty.endpoints || !dirty.node_liveness.is_empty() {
+            nodes.extend(self.departures().map(|(node, _)| node));
+        }
         // The target of a move keeps its copy while the primary is unreachable.
         let copies = dirty.node_liveness.iter().flat_map(|node| self.copies_on(*node));
         nodes.extend(copies.filter_map(|id| self.move_target(id)));
@@ -350,6 +362,8 @@ impl State {
             listed_servers,
             storage_ids: BTreeMap::new(),
             shutdown: None,
+            service_addresses: BTreeMap::new(),
+            floating: BTreeMap::new(),
         });
         self.dirty.cluster = true;
         self.admit(first, at)

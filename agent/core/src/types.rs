@@ -191,7 +191,8 @@ number_newtype!(
     Generation
 );
 number_newtype!(
-    /// Identifies one attempt to bring a standby's copy in sync: it derives from the log entry that began it, and has no order.
+    /// Identifies a standby's copy, a migration, or an assignment of a floating address. It derives from the log entry that
+    /// began it, and has no order.
     Attempt
 );
 number_newtype!(

@@ -1,7 +1,7 @@
 //! The systemd units of VMs and tasks: their desired definitions and their observed state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -62,7 +62,8 @@ pub struct VmUnit {
 /// The address configuration of a VM in a cluster that assigns addresses.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UnitAddresses {
-    /// The addresses of each interface that has any, such as `10.0.0.100/24 fd00::100/64`.
+    /// The addresses of each interface that has any, such as `10.0.0.100/24 fd00::100/64`. A second IPv4 address is
+    /// that of the VM's service.
     pub own: Vec<String>,
     /// The address ranges of all VMs. Within them, the guest may use only its own addresses.
     pub guarded: Vec<AddressRange>,
@@ -115,15 +116,26 @@ impl VmUnit {
     pub fn ips(&self) -> Vec<IpAddr> {
         self.addresses.iter().flat_map(|addresses| &addresses.own).flat_map(|own| ips_in(own)).collect()
     }
+
+    /// Returns the address of its service that the guest has in addition.
+    pub fn service_ip(&self) -> Option<Ipv4Addr> {
+        self.addresses.iter().flat_map(|addresses| &addresses.own).find_map(|own| service_ip_in(own))
+    }
 }
 
 fn seconds(seconds: NonZeroU16) -> Duration {
     Duration::from_secs(seconds.get().into())
 }
 
-/// Parses the IP addresses of one interface from text such as `10.0.0.100/24 fd00::100/64`.
+/// Parses an instance's own IP addresses from an entry of [`UnitAddresses::own`].
 pub fn ips_in(own: &str) -> impl Iterator<Item = IpAddr> {
-    own.split(' ').filter_map(|address| address.split_once('/')?.0.parse().ok())
+    let shared = service_ip_in(own).map(IpAddr::V4);
+    own.split(' ').filter_map(|address| address.split_once('/')?.0.parse().ok()).filter(move |ip| Some(*ip) != shared)
+}
+
+fn service_ip_in(own: &str) -> Option<Ipv4Addr> {
+    let (first, second) = own.strip_suffix("/32")?.split_once(' ')?;
+    second.parse().ok().filter(|_| !first.contains(':'))
 }
 
 /// The desired unit of a task.

@@ -12,6 +12,8 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use blixard_core::types::NodeName;
+use blixard_host::net::exchange;
+use blixard_host::run_dir::RunDir;
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{self as proto, Freshness};
 use http::{StatusCode, header};
@@ -33,13 +35,14 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 struct ScrapeState {
     api: Service,
     host: NodeName,
+    run_dir: RunDir,
     /// Serialises scrapes, so that they cannot occupy both runtime threads.
     permit: Semaphore,
 }
 
 /// Returns the routes for `/metrics` and `/health`.
-pub fn routes(api: Service, host: NodeName) -> Router {
-    let scraped = Arc::new(ScrapeState { api: api.clone(), host, permit: Semaphore::new(1) });
+pub fn routes(api: Service, host: NodeName, run_dir: RunDir) -> Router {
+    let scraped = Arc::new(ScrapeState { api: api.clone(), host, run_dir, permit: Semaphore::new(1) });
     Router::new().route("/metrics", get(scrape)).with_state(scraped).merge(health(api))
 }
 
@@ -71,6 +74,7 @@ async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
     host::agent(&mut output, name, own.as_ref(), usage.is_some() && cluster.is_some());
     host::copies(&mut output, name, &scraped.api.relay_statuses(&scraped.host));
     host::suspension(&mut output, name, scraped.api.suspension().borrow().as_ref());
+    host::services(&mut output, name, &exchange::Status::read(&scraped.run_dir));
     if let Some(usage) = usage {
         host::usage(&mut output, name, &usage);
     }

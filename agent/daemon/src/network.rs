@@ -5,15 +5,17 @@ mod probes;
 mod problems;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::network::{Directory, Endpoint, PathFault, Tunnel};
-use blixard_core::types::{Address, Need, NetworkName, NodeId, NodeName};
+use blixard_core::service::ServiceReport;
+use blixard_core::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName};
 use blixard_host::net::exchange::{self, Status};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_proto::api::Problem;
+use blixard_sys::boot_time;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -22,8 +24,8 @@ use tokio::time::{sleep, timeout};
 /// The least time between two directories, each of which takes a pass over all instances.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// While the tap service creates a network. The scheduler waits only briefly for all hosts to report it.
-const FAST_STATUS_INTERVAL: Duration = Duration::from_millis(50);
+/// Until the tap service has applied a directory. Placements, stops and moves of floating addresses wait for that report.
+const FAST_STATUS_INTERVAL: Duration = Duration::from_millis(20);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the host registers.
@@ -32,6 +34,7 @@ pub struct Facts {
     endpoint: Option<Endpoint>,
     faults: BTreeMap<NodeId, PathFault>,
     networks: BTreeSet<NetworkName>,
+    pub services: Option<Box<ServiceReport>>,
 }
 
 impl Facts {
@@ -49,6 +52,8 @@ struct Network {
     run_dir: RunDir,
     /// As the tap service has it.
     directory: watch::Sender<Directory>,
+    /// When the last write of the directory began.
+    written_at: watch::Sender<BootTime>,
     /// The peers' addresses that have a host name, and the IP addresses of these.
     names: watch::Sender<BTreeSet<Address>>,
     resolved: watch::Sender<BTreeMap<Address, Address>>,
@@ -66,8 +71,15 @@ pub fn spawn(
 ) -> (watch::Receiver<Facts>, watch::Receiver<Vec<Problem>>) {
     let directory = exchange::directory(&run_dir).ok().flatten().unwrap_or_default();
     let faults = directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect();
+    let status = Status::read(&run_dir);
     let network = Network {
-        facts: watch::Sender::new(Facts { endpoint: Status::read(&run_dir).endpoint, faults, ..Facts::default() }),
+        facts: watch::Sender::new(Facts {
+            endpoint: status.endpoint,
+            faults,
+            services: service_report(&status),
+            ..Facts::default()
+        }),
+        written_at: watch::Sender::default(),
         directory: watch::Sender::new(directory),
         names: watch::Sender::default(),
         resolved: watch::Sender::default(),
@@ -78,6 +90,10 @@ pub fn spawn(
     tasks.spawn(async move {
         let publish = async {
             if registered.wait_for(|is_registered| *is_registered).await.is_ok() {
+                // An older state could order a floating address whose release this host has reported.
+                while handle.barrier().await.is_err() {
+                    sleep(STATUS_INTERVAL).await;
+                }
                 network.publish(&handle).await;
             }
         };
@@ -93,11 +109,22 @@ pub fn spawn(
     outputs
 }
 
-/// Makes the tap service of a removed host delete its networks.
+/// Makes the tap service of a removed host delete its networks and floating addresses.
 pub fn leave(run_dir: &RunDir) {
     if let Err(error) = run_dir::write(&run_dir.network_directory(), &Directory::default()) {
         tracing::warn!(error = blixard_sys::error_chain(&error), "cannot remove this host's networks");
     }
+}
+
+fn service_report(status: &Status) -> Option<Box<ServiceReport>> {
+    let mut report = status.services.clone()?;
+    // An address expires without the tap service, or stays.
+    report.held.retain(|ip| UdpSocket::bind((*ip, 0)).is_ok());
+    if status.is_expired(boot_time::now()) {
+        return (!report.held.is_empty())
+            .then(|| Box::new(ServiceReport { held: report.held, ..ServiceReport::default() }));
+    }
+    Some(Box::new(report))
 }
 
 fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
@@ -121,6 +148,7 @@ impl Network {
         while let Ok(directory) = handle.read(|state, _| state.cluster().map(|_| state.network_directory(node))) {
             let directory = directory.map(|directory| self.with_ip_addresses(directory));
             if let Some(directory) = directory.filter(|new| !is_written || *new != *self.directory.borrow()) {
+                self.written_at.send_replace(boot_time::now());
                 if let Err(error) = run_dir::write(&self.run_dir.network_directory(), &directory) {
                     tracing::warn!(
                         error = blixard_sys::error_chain(&error),
@@ -172,11 +200,12 @@ impl Network {
             let status = Status::read(&self.run_dir);
             self.update_facts(|facts| {
                 facts.endpoint = status.endpoint;
+                facts.services = service_report(&status);
                 facts.networks =
                     directory.borrow().networks.keys().filter(|name| status.has_network(name)).cloned().collect();
             });
             replace(&self.problems, problems::of(host, &status, &directory.borrow_and_update()));
-            let is_complete = directory.borrow().networks.keys().all(|name| status.network(name).is_some());
+            let is_complete = status.updated_at >= *self.written_at.borrow() || status.is_expired(boot_time::now());
             _ = timeout(if is_complete { STATUS_INTERVAL } else { FAST_STATUS_INTERVAL }, directory.changed()).await;
         }
     }

@@ -32,6 +32,7 @@ pub mod saved_files;
 pub mod shutdown;
 pub mod start_order;
 mod start_timeout;
+mod stop_delays;
 pub mod suspension;
 #[cfg(feature = "next-level")]
 pub mod upgrade_probe;
@@ -45,6 +46,7 @@ use liveness::LivenessRestarts;
 use relay::RelayLink;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
+use stop_delays::StopDelays;
 use volume_scan::VolumeScanner;
 
 /// Interval between full resyncs. It is long because notifications are reliable and observing hundreds of VMs is slow.
@@ -127,6 +129,7 @@ pub async fn run<U: Units>(
         reboot_requested_at: None,
         liveness,
         starts: StartTimers::default(),
+        stops: StopDelays::default(),
         forced_stops,
         relay: relay.clone(),
     };
@@ -221,6 +224,7 @@ struct Reconciler<U> {
     reboot_requested_at: Option<Instant>,
     liveness: LivenessRestarts,
     starts: StartTimers,
+    stops: StopDelays,
     forced_stops: ForcedStops,
     relay: RelayLink,
 }
@@ -281,8 +285,9 @@ impl<U: Units> Reconciler<U> {
                 }
             };
             let resync = Instant::now() + again;
-            let wake =
-                self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
+            let deadlines =
+                [self.attempts.next_retry(), self.order.next_deadline(began), self.stops.next_deadline(began)];
+            let wake = deadlines.into_iter().flatten().fold(resync, Ord::min);
             // Rescan after any event, because a VM that has just started creates its volumes.
             let is_requested = self.volumes.next_scan() <= Instant::now();
             is_scan_due = (is_scan_due && !has_scanned) || is_requested || had_event || self.awaits_new_volumes();
@@ -384,6 +389,7 @@ impl<U: Units> Reconciler<U> {
             let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
             actions.append(&mut reconcile::reconcile(node, state, observed, &known));
             let returns = volumes.is_some_and(|found| reconcile::should_report_return(node, state, &actions, found));
+            self.stops.hold_back(&mut actions, observed, &state.stop_delays(node), Instant::now());
             let other = reconcile::report_reception(node, state, observed, &known)
                 .or_else(|| reconcile::report_volumes(node, state, volumes?));
             let reboots = reconcile::should_reboot(node, state, observed);

@@ -61,14 +61,14 @@ function offeredActions({ name, alive, availability, held }) {
 }
 
 /** @param {Host} host @param {NonNullable<HostDetails["loss"]>} impact */
-function loss(host, { moved, stranded, waiting, ends_quorum, outages = [], unknown = [] }) {
+function loss(host, { moved, stranded, waiting, ends_quorum, outages = [], addresses = [], unknown = [] }) {
   const title = host.alive ? "If this host is lost" : "If this host stays unreachable";
   if (ends_quorum) {
     return html`<${Panel} title=${title} tone="bad">
       The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover are suspended or killed.
     <//>`;
   }
-  if (moved.length + stranded.length + waiting.length === 0) return null;
+  if (moved.length + stranded.length + waiting.length + addresses.length === 0) return null;
   /** @param {string[]} names */
   const list = (names) => names.length > 0 && linked(names.join(", "));
   const impact = facts({
@@ -76,6 +76,7 @@ function loss(host, { moved, stranded, waiting, ends_quorum, outages = [], unkno
     Unknown: unknown.length > 0 && lines(unknown.map(linked)),
     "No eligible host": list(stranded),
     "Wait for the host or an operator": list(waiting),
+    "Floating addresses": addresses.length > 0 && lines(addresses.map(({ cause }) => cause)),
     Why: outages.length > 0 && lines(outages.map(({ cause }) => linked(cause))),
   });
   return html`<${Panel} title=${title} tone=${stranded.length ? "bad" : ""}>${impact}<//>`;

@@ -35,7 +35,7 @@ export function Hosts({ matches }) {
     { title: "Host", value: (host) => host.name, cell: (host) => hostLink(host.name) },
     { title: "State", value: (host) => condition(host).word, cell: hostBadge },
     { title: "Role", value: (host) => host.role },
-    { title: "VMs and tasks", numeric: true, value: (host) => host.held },
+    { title: "Workloads", numeric: true, value: (host) => host.held },
     ...usageColumns(cluster.usage.hosts),
     allocationColumn("CPUs allocated", "cpus", String),
     allocationColumn("Memory allocated", "memory_mib", size),

@@ -21,7 +21,7 @@ import { Console } from "./console.js";
 import { bytes, count, duration, MIB, size } from "./format.js";
 import { hasCrashed, instanceTone } from "./health.js";
 import { Log } from "./log.js";
-import { problemsOf } from "./overview.js";
+import { problemsOf, services } from "./overview.js";
 import { recovery } from "./recovery.js";
 import { useDetails } from "./resource.js";
 
@@ -69,6 +69,7 @@ export function InstanceView({ name }) {
       </div>
       <div class="stack">
         ${shown && about(shown, details)}
+        ${services((vm) => vm === shown?.vm)}
         ${fault(error)}
         ${details && html`<${Panel} title="History">${eventList(events)}<//>`}
       </div>
@@ -133,6 +134,7 @@ function about(shown, details) {
     Standby: shown.standby && standbyCopy(shown.standby),
     "Previous standby": shown.previous_standby && standbyCopy(shown.previous_standby),
     Failover: details?.explained && linked(details.explained.failover),
+    "Floating addresses": details?.explained?.floating?.join("; "),
     "Placement rules": details?.explained?.rules,
     Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration,
     "Last migration": shown.last_migration && lastMigration(shown.last_migration),

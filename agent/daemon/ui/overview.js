@@ -62,6 +62,7 @@ export function Overview({ matches }) {
         ${highlights(status)}
         <${HostMap} hosts=${shown} placed=${placed} />
         ${unplaced.length > 0 && html`<${Panel} title="Not placed">${chips(unplaced)}<//>`}
+        ${services((vm) => matches(vm))}
         ${Object.keys(cluster.usage.instances).length > 0 && html`<${Lazy} load=${loadBusiest} />`}
         ${instances.length > 0 && status.losses && survival(status.losses)}
       </div>
@@ -92,6 +93,14 @@ export function problemsOf(kind, name) {
   const own = cluster.status?.problem_details.filter(({ subject }) => subject?.kind === kind && subject.name === name);
   if (!own?.length) return null;
   return html`<${Panel} title="Problems" tone=${own.some(isError) ? "bad" : ""}>${lines(own.map(problemRow))}<//>`;
+}
+
+/** Renders the addresses and the ready replicas of some VMs' services. @param {(vm: string) => boolean} isShown */
+export function services(isShown) {
+  const rows = (cluster.status?.services ?? [])
+    .filter(({ vm }) => isShown(vm))
+    .map(({ vm, endpoints, readiness }) => html`<b>${vm}</b>: ${linked(readiness)}<div>${endpoints.join(", ")}</div>`);
+  return rows.length > 0 && html`<${Panel} title="Services">${lines(rows)}<//>`;
 }
 
 /** Renders the first few problems and operations in progress. @param {Status} status */

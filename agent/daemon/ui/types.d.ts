@@ -107,6 +107,8 @@ interface Status {
   reboots: { now: string; left: string[]; reason: string; halted: boolean } | null;
   /** Absent if the agent is from an older release. */
   volume_jobs?: VolumeJob[];
+  /** Absent if the agent is from an older release. */
+  services?: { vm: string; endpoints: string[]; readiness: string }[];
   /** A line for each of the first hosts whose loss is not survived. Absent if the agent is from an older release. */
   losses?: string[] | null;
   hosts: Difference<Host>;
@@ -122,6 +124,7 @@ interface InstanceDetails {
     move_targets?: Verdict[];
     migration?: string;
     rules?: string;
+    floating?: string[];
   } | null;
   uses: { memory_bytes: number | null; processor_ns: number | null } | null;
 }
@@ -134,6 +137,7 @@ interface HostDetails {
     waiting: string[];
     ends_quorum: boolean;
     outages?: { cause: string }[];
+    addresses?: { cause: string }[];
     unknown?: string[];
   } | null;
 }

@@ -1,4 +1,5 @@
-//! VM networking on the host: tap and macvtap devices, bridges, private networks, anti-spoofing rules and announcements.
+//! VM networking on the host: tap and macvtap devices, bridges, private networks, services, anti-spoofing rules and
+//! announcements.
 
 pub mod antispoof;
 pub mod bridge;
@@ -14,4 +15,5 @@ mod port;
 pub mod private;
 mod routes;
 pub mod ruleset;
+mod services;
 pub mod tap;

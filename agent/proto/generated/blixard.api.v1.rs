@@ -39,6 +39,43 @@ pub struct StatusReply {
     /// The hosts of which this status includes a complete report. Any other host may have problems that are not listed.
     #[prost(string, repeated, tag = "12")]
     pub reporting_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "13")]
+    pub services: ::prost::alloc::vec::Vec<Service>,
+}
+/// The service of a VM.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Service {
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    /// Its address and its name in the VM's private network. Empty if it only publishes ports.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub dns_name: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "4")]
+    pub ports: ::prost::alloc::vec::Vec<PublishedPort>,
+    /// The instances that get new connections.
+    #[prost(string, repeated, tag = "5")]
+    pub ready: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of declared replicas.
+    #[prost(uint32, tag = "6")]
+    pub replicas: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishedPort {
+    /// The floating address. Empty for a port on every host.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub port: u32,
+    #[prost(uint32, tag = "3")]
+    pub guest_port: u32,
+    /// tcp or udp.
+    #[prost(string, tag = "4")]
+    pub protocol: ::prost::alloc::string::String,
+    /// The host that the floating address is assigned to, if any.
+    #[prost(string, tag = "5")]
+    pub holder: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -214,7 +251,7 @@ pub struct Node {
     /// active, cordoned, draining or rebooting.
     #[prost(string, tag = "9")]
     pub availability: ::prost::alloc::string::String,
-    /// Number of unfinished instances and tasks on the node.
+    /// Number of unfinished instances and tasks, and of floating addresses, on the node.
     #[prost(uint32, tag = "10")]
     pub held: u32,
     /// none (the node has no fence), unarmed, armed, fenced, or dead (confirmed by an operator).
@@ -656,6 +693,9 @@ pub struct Explained {
     /// For each node of `verdicts` that has an obstacle: all reasons, of which the obstacle is the first.
     #[prost(message, repeated, tag = "7")]
     pub ineligible: ::prost::alloc::vec::Vec<Ineligibility>,
+    /// For each floating address of the VM: where it is, what happens when that host is lost, and why.
+    #[prost(string, repeated, tag = "8")]
+    pub floating: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2083,6 +2123,21 @@ pub struct Loss {
     /// What `moved` depends on and is not known yet, one line each.
     #[prost(string, repeated, tag = "7")]
     pub unknown: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The floating addresses that would stay down.
+    #[prost(message, repeated, tag = "8")]
+    pub addresses: ::prost::alloc::vec::Vec<AddressOutage>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddressOutage {
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// no-eligible-host, manual-failover or failover-frozen.
+    #[prost(string, tag = "2")]
+    pub code: ::prost::alloc::string::String,
+    /// A clause that names the address.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -68,9 +68,37 @@ impl Loss {
         if self.ends_quorum {
             return format!("losing {}: the cluster loses its quorum", self.node);
         }
-        let causes = self.outages.iter().take(MAX_CAUSES).map(|outage| outage.cause.clone());
-        let more = (self.outages.len() > MAX_CAUSES).then(|| format!("and {} more", self.outages.len() - MAX_CAUSES));
+        let of_addresses = self.addresses.iter().map(|outage| outage.cause.clone());
+        let causes = of_addresses.chain(self.outages.iter().map(|outage| outage.cause.clone())).take(MAX_CAUSES);
+        let count = self.addresses.len() + self.outages.len();
+        let more = (count > MAX_CAUSES).then(|| format!("and {} more", count - MAX_CAUSES));
         format!("losing {}: {}", self.node, causes.chain(more).collect::<Vec<_>>().join("; "))
+    }
+}
+
+impl Service {
+    /// Returns each address at which clients reach the service.
+    pub fn endpoints(&self) -> Vec<String> {
+        let internal = (!self.address.is_empty()).then(|| format!("{} ({})", self.dns_name, self.address));
+        let published = self.ports.iter().map(|PublishedPort { address, port, protocol, holder, .. }| {
+            match (address.as_str(), holder.as_str()) {
+                ("", _) => format!("port {port}/{protocol} on every host"),
+                (_, "") => format!("{address}:{port}/{protocol} on no host"),
+                _ => format!("{address}:{port}/{protocol} on {holder}"),
+            }
+        });
+        internal.into_iter().chain(published).collect()
+    }
+
+    /// Returns the number of ready replicas, and the first few of them.
+    pub fn readiness(&self) -> String {
+        const MAX_NAMED: usize = 5;
+        let count = format!("{} of {} ready", self.ready.len(), self.replicas);
+        match self.ready.len() {
+            0 => count,
+            1..=MAX_NAMED => format!("{count} ({})", self.ready.join(", ")),
+            _ => format!("{count} ({}, …)", self.ready[..MAX_NAMED].join(", ")),
+        }
     }
 }
 

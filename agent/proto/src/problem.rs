@@ -115,6 +115,9 @@ problem_codes! {
     NetworkUnavailable = "network-unavailable", Error;
     TunnelBroken = "tunnel-broken", Error;
     TunnelFragments = "tunnel-fragments", Notice;
+    ServiceUnavailable = "service-unavailable", Error;
+    ServiceDegraded = "service-degraded", Error;
+    FloatingAddressDown = "floating-address-down", Error;
     BackupOverdue = "backup-overdue", Error;
     BackupFailed = "backup-failed", Notice;
     BackupDamaged = "backup-damaged", Error;

@@ -5,7 +5,8 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 34] = [
+const SHOWN: [&str; 35] = [
+    "AddressOutage",
     "Amount",
     "Attachment",
     "BackupVolume",

@@ -272,7 +272,9 @@ async fn list(options: &ReadOptions) -> CliResult {
 }
 
 async fn show(options: &ReadOptions, name: &str) -> CliResult {
-    let named = named(get_status(options).await?.instances, name)?;
+    let mut status = get_status(options).await?;
+    let named = named(status.instances, name)?;
+    status.services.retain(|service| named.iter().any(|instance| instance.vm == service.vm));
     let usage = measure(options, &named).await?;
     let volumes = used_volumes(options, &named).await?;
     let details = |(instance, usage): (&proto::Instance, InstanceUsage)| {
@@ -281,7 +283,11 @@ async fn show(options: &ReadOptions, name: &str) -> CliResult {
         InstanceDetails { usage, last_backup: backed_up.filter(|at| *at > 0) }
     };
     let details: Vec<_> = named.iter().zip(usage).map(details).collect();
-    print(&if options.output.json { json::vms(named, details) } else { text::vm(&named, &details, current_style()) })
+    print(&if options.output.json {
+        json::vms(named, details, &status.services)
+    } else {
+        text::vm(&named, &details, &status.services, current_style())
+    })
 }
 
 /// Returns the volumes that are in use, if one of `named` has any. The read is stale, so that it needs no quorum.

@@ -20,6 +20,7 @@ pub struct Status {
     cluster: Cluster,
     nodes: Vec<Node>,
     vms: Vec<Vm>,
+    services: serde_json::Value,
     held: Vec<PendingManifest>,
     /// The VMs with an incomplete rollout.
     updates: Vec<Update>,
@@ -262,7 +263,7 @@ struct MeasuredVm {
 }
 
 /// Renders instances with their resource usage as one line.
-pub fn vms(instances: Vec<proto::Instance>, details: Vec<InstanceDetails>) -> String {
+pub fn vms(instances: Vec<proto::Instance>, details: Vec<InstanceDetails>, services: &[proto::Service]) -> String {
     let measured = |(instance, details): (proto::Instance, InstanceDetails)| {
         let (usage, no_usage) = match details.usage.transpose() {
             Ok(usage) => (usage.unwrap_or_default(), None),
@@ -280,7 +281,7 @@ pub fn vms(instances: Vec<proto::Instance>, details: Vec<InstanceDetails>) -> St
         }
     };
     let vms: Vec<_> = instances.into_iter().zip(details).map(measured).collect();
-    line_of(&json!({ "vms": vms }))
+    line_of(&json!({ "vms": vms, "services": super::services::json(services) }))
 }
 
 #[derive(Serialize)]
@@ -302,6 +303,7 @@ impl From<proto::StatusReply> for Status {
             healthy,
             problems: reply.problems,
             survival: super::survival::json(reply.survival.as_ref()),
+            services: super::services::json(&reply.services),
             volume_jobs: reply.volume_jobs.iter().map(super::volumes::job_json).collect(),
             problem_details: problem_details.into_iter().map(Problem::from).collect(),
             cluster: Cluster {
@@ -448,6 +450,8 @@ struct Explained {
     vm: Vm,
     /// What happens to the instance if its host is lost, and why; null if unknown.
     when_lost: Option<String>,
+    /// The same for each floating address of its VM.
+    floating_addresses: Vec<String>,
     /// Whether the instance can migrate live, and why not; null unless it is running.
     live_migration: Option<String>,
     /// For each host, why the instance cannot run there; null if it can.
@@ -462,6 +466,7 @@ pub fn explained(reply: proto::ExplainReply) -> String {
     let of = |explained: proto::Explained| Explained {
         vm: explained.instance.unwrap_or_default().into(),
         when_lost: some(explained.failover),
+        floating_addresses: explained.floating,
         live_migration: some(explained.migration),
         rules: some(explained.rules),
         ineligible: explained.ineligible,

@@ -12,7 +12,7 @@ use super::table::{Colour, paint};
 use super::text::{Style, instance_table, node_table};
 use super::volumes::{active_job, standby};
 use super::wrap::wrap;
-use super::{migrations, survival};
+use super::{migrations, services, survival};
 
 const WIDTH: usize = 80;
 
@@ -29,6 +29,7 @@ pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> Strin
     if !reply.instances.is_empty() {
         let _ = write!(text, "\n{}", instances(&reply.instances, style, width));
     }
+    text += &services::text(&reply.services, width);
     let copies = reply.instances.iter().filter_map(|instance| {
         let copies: Vec<_> =
             instance.previous_standby.iter().chain([instance.standby.as_ref()?]).map(standby).collect();

@@ -1,6 +1,6 @@
 //! Whether the loss of any one host is survived, as text and as JSON.
 
-use blixard_proto::api::{Loss, Outage, Survival};
+use blixard_proto::api::{AddressOutage, Loss, Outage, Survival};
 use serde_json::{Value, json};
 
 /// Maximum number of hosts in the text.
@@ -19,7 +19,12 @@ pub fn lines(survival: &Survival) -> Vec<String> {
 pub fn json(survival: Option<&Survival>) -> Value {
     let outage =
         |Outage { instance, code, cause }: &Outage| json!({ "instance": instance, "code": code, "cause": cause });
-    let loss = |loss: &Loss| json!({ "node": loss.node, "endsQuorum": loss.ends_quorum, "down": loss.outages.iter().map(outage).collect::<Vec<_>>() });
+    let address = |AddressOutage { address, code, cause }: &AddressOutage| json!({ "address": address, "code": code, "cause": cause });
+    let loss = |loss: &Loss| {
+        let down: Value = loss.outages.iter().map(outage).collect();
+        let addresses: Value = loss.addresses.iter().map(address).collect();
+        json!({ "node": loss.node, "endsQuorum": loss.ends_quorum, "down": down, "addresses": addresses })
+    };
     survival.map_or(Value::Null, |survival| {
         let losses: Vec<_> = survival.losses.iter().map(loss).collect();
         json!({ "survives": survival.is_certain(), "losses": losses, "unknown": survival.unknown })

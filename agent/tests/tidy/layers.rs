@@ -33,7 +33,7 @@ const HOST: &[&str] = &[
 
 /// The modules of `blixard-core` that define what the state is given. They must not import it.
 const BELOW_STATE: &[&str] =
-    &["command", "limits", "manifest", "migration", "network", "refusal", "replication", "types", "unit"];
+    &["command", "limits", "manifest", "migration", "network", "refusal", "replication", "service", "types", "unit"];
 
 /// An import of a module that is above the importing one.
 pub fn upward_imports(sources: &[Source]) -> Vec<String> {

@@ -56,6 +56,7 @@ let
     // {
       install = ''
         ${addModules "port-modules"}
+        ${addCompiled "requests"}
         ${addCompiled "pulse"}
         ${addCompiled "records"}
         ${addProgram "workload" ./guest/mobile}

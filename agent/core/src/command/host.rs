@@ -10,6 +10,7 @@ use crate::fence::SuspensionPolicy;
 use crate::format;
 use crate::migration::HostCpu;
 use crate::network::Tunnel;
+use crate::service::ServiceReport;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
 
 /// Maximum number of addresses that a host registers.
@@ -73,6 +74,8 @@ pub struct NodeInfo {
     /// `None` unless the host takes part in private networks.
     #[serde(default, with = "format::since_9")]
     pub tunnel: Option<Box<Tunnel>>,
+    #[serde(default, with = "format::since_9")]
+    pub services: Option<Box<ServiceReport>>,
 }
 
 impl NodeInfo {

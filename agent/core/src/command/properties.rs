@@ -3,7 +3,7 @@
 use super::{Command, ManifestOrigin};
 use crate::command::{MANIFEST_PARTS_SINCE, RULES_SINCE};
 use crate::types::{Level, NodeId};
-use crate::{migration, replication};
+use crate::{migration, network, replication};
 
 impl Command {
     /// Returns the feature level that introduced this command. Individual fields may require a later level.
@@ -79,6 +79,7 @@ impl Command {
             | Self::BeginShutdown { .. }
             | Self::CancelShutdown
             | Self::StepShutdown { .. } => Level(8),
+            Self::DecideFloating { .. } => network::SINCE,
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
@@ -140,6 +141,7 @@ impl Command {
                 | Self::DecideMigration { .. }
                 | Self::DecideScheduling { .. }
                 | Self::StepShutdown { .. }
+                | Self::DecideFloating { .. }
                 | Self::Bootstrap { .. }
         )
     }

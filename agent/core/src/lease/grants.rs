@@ -181,9 +181,11 @@ impl Grants {
 }
 
 /// Returns how long after its last grant a node that armed with `terms` can neither run automatic instances nor deliver
-/// their writes.
+/// their writes, and has lost its automatic floating addresses.
 pub fn failover_wait(state: &State, node: NodeId, terms: LeaseTerms) -> Duration {
-    if uses_shared_storage(state, node) { terms.wait_with_shared_storage() } else { terms.wait() }
+    let own = if uses_shared_storage(state, node) { terms.wait_with_shared_storage() } else { terms.wait() };
+    // An address may have its lifetime from an earlier epoch with a longer lease.
+    state.floating_on(node).filter_map(|(_, holder)| Some(holder.lease?.terms.wait())).fold(own, Ord::max)
 }
 
 /// Returns whether an automatic instance on `node` uses shared storage.

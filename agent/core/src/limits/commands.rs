@@ -131,6 +131,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::BeginShutdown { .. }
         | Command::CancelShutdown
         | Command::StepShutdown { .. }
+        | Command::DecideFloating { .. }
         | Command::DecideScheduling { .. }
         | Command::OfferManifestHash { .. }
         | Command::RecordAction => Ok(()),
@@ -162,6 +163,10 @@ fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     host.storage_ids.keys().try_for_each(|path| MESSAGE.check("a mount point of the host", path.len()))?;
     TUNNEL_HOSTS
         .check("the faults of the host's tunnel", host.tunnel.as_ref().map_or(0, |tunnel| tunnel.faults.len()))?;
+    if let Some(report) = &host.services {
+        let count = report.departed.len() + report.attached.len() + report.held.len() + report.released.len();
+        REPORTED.check("the host's report on services", count)?;
+    }
     if let Some(runners) = &host.runners {
         let count = runners.absent.len() + runners.unavailable.len() + runners.unavailable_booted.len();
         EXAMINED_RUNNERS.check("the runners that the host lacks", count)?;

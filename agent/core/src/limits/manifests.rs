@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{
-    ADDRESSED_INTERFACES, DECLARED_HOSTS, Excess, GATEWAYS, HEALTH_CHECK, INSTANCES, INTERFACES, MANIFEST_COPIES,
-    NETWORK_NAME, NETWORKS, PRIVATE_NETWORKS, RANGE_COPIES, RANGES, RELATED_INSTANCES, REPLICAS, RULE_ENTRIES, SYSTEM,
-    USE, USES, VM_COPIES, VMS, check_labels,
+    ADDRESSED_INTERFACES, DECLARED_HOSTS, Excess, FLOATING_ADDRESSES, GATEWAYS, HEALTH_CHECK, INSTANCES, INTERFACES,
+    MANIFEST_COPIES, NETWORK_NAME, NETWORKS, PRIVATE_NETWORKS, PUBLISHED_PORTS, RANGE_COPIES, RANGES,
+    RELATED_INSTANCES, REPLICAS, RULE_ENTRIES, SERVICE_TARGETS, SERVICES, SYSTEM, USE, USES, VM_COPIES, VMS,
+    check_labels,
 };
 use crate::manifest::{Manifest, VmSpec};
 use crate::types::VmName;
@@ -44,6 +45,7 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
         addressed += if spec.addresses.is_empty() { 0 } else { replicas };
         copies += replicas * copied_bytes(spec);
     }
+    check_services(manifest)?;
     check_related_instances(vms)?;
     INSTANCES.check("vms (replicas of all VMs)", instances)?;
     ADDRESSED_INTERFACES.check("vms (replicas times addresses)", interfaces)?;
@@ -51,6 +53,20 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
     RANGE_COPIES
         .check("networks (ranges times replicas with addresses)", addressed * networks.values().flatten().count())?;
     MANIFEST_COPIES.check("vms (replicas times the size of requires, needs and checks)", copies)
+}
+
+fn check_services(Manifest { services, vms, .. }: &Manifest) -> Result<(), Excess> {
+    SERVICES.check("services", services.len())?;
+    PUBLISHED_PORTS.check("services (published ports)", services.values().map(|one| one.publish.len()).sum())?;
+    let floating = services.values().map(|service| service.floating_addresses().len());
+    FLOATING_ADDRESSES.check("services (floating addresses)", floating.sum())?;
+    let mut targets = 0;
+    for (name, service) in services {
+        NETWORK_NAME.check(format_args!("services.{name}.network"), service.network.as_ref().map_or(0, String::len))?;
+        let replicas = vms.get(name).map_or(0, |spec| spec.runners.len());
+        targets += replicas * (service.publish.len() + usize::from(service.internal));
+    }
+    SERVICE_TARGETS.check("services (replicas times ports)", targets)
 }
 
 /// Limits the instances that the scheduler examines for one placement.

@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AdoptionPolicy, PrivateNetwork, SchedulingPolicy, UpdatePolicy, VmSpec};
+use super::{AdoptionPolicy, PrivateNetwork, SchedulingPolicy, Service, UpdatePolicy, VmSpec};
 use crate::types::{Failover, LeaseTerms, NetworkName, NodeName, Priority, VmName};
 
 /// A changed setting, host key or VM. It is displayed as one line.
@@ -33,6 +33,7 @@ pub enum Difference {
     PrivateNetwork(NetworkName, [Option<PrivateNetwork>; 2]),
     /// The LAN, and whether it has anti-spoofing afterwards.
     AntiSpoofing(String, bool),
+    Service(VmName, Box<[Option<Service>; 2]>),
 }
 
 /// A changed part of a VM's declaration.
@@ -101,6 +102,17 @@ impl fmt::Display for Difference {
             Self::PrivateNetwork(name, [_, None]) => write!(f, "remove network {name}"),
             Self::AntiSpoofing(name, true) => write!(f, "enable anti-spoofing on network {name}"),
             Self::AntiSpoofing(name, false) => write!(f, "disable anti-spoofing on network {name}"),
+            Self::Service(vm, both) => {
+                match &**both {
+                    [Some(before), Some(after)] => write!(f, "change service {vm}: {before} → {after}"),
+                    [None, Some(after)] => write!(f, "add service {vm}: {after}"),
+                    [_, None] => write!(f, "remove service {vm}"),
+                }?;
+                let [had, has] =
+                    both.each_ref().map(|one| one.as_ref().filter(|one| one.internal).map(|one| &one.network));
+                let is_new = has.is_some() && had != has;
+                f.write_str(if is_new { "; a running replica must restart to get the service's address" } else { "" })
+            }
             Self::KeyAdded(node) => write!(f, "add the key of {node}"),
             Self::KeyRemoved(node) => write!(f, "remove the key of {node}"),
             Self::KeyChanged(node) => write!(f, "change the key of {node}"),

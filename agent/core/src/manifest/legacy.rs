@@ -34,7 +34,7 @@ impl Difference {
             }
             // These cannot occur below level 7.
             Self::Scheduling(_) => "scheduling",
-            Self::PrivateNetwork(..) | Self::AntiSpoofing(..) => "networks",
+            Self::PrivateNetwork(..) | Self::AntiSpoofing(..) | Self::Service(..) => "networks",
         };
         format!("change the cluster: {setting}")
     }

@@ -222,6 +222,7 @@ impl Forecast {
             self.work_left = self.work_left.checked_sub(self.state.instances().len()).ok_or(ForecastError::TooLong)?;
             let mut is_changed = self.run_pass();
             for node in std::mem::take(&mut self.affected) {
+                is_changed |= self.release_floating(node);
                 for report in hosts::reports(&self.state, &self.mobility, node) {
                     is_changed |= self.execute(report).refusal().is_none();
                 }
@@ -234,6 +235,20 @@ impl Forecast {
             }
         }
         Err(ForecastError::TooLong)
+    }
+
+    /// Reports the releases that `node` owes. Returns whether there were any.
+    fn release_floating(&mut self, node: NodeId) -> bool {
+        let owed = self.state.floating_on(node).filter(|(_, holder)| holder.is_releasing && self.state.is_alive(node));
+        let owed: Vec<_> = owed.collect();
+        for (address, holder) in &owed {
+            self.register(node, |_, info| {
+                let report = info.services.get_or_insert_default();
+                report.held.remove(address);
+                report.released.insert(holder.attempt);
+            });
+        }
+        !owed.is_empty()
     }
 
     /// Runs one pass of the scheduler, as the leader does. Returns whether it has changed anything.

@@ -73,6 +73,7 @@ impl fmt::Display for PlannedChange {
 pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Refusal> {
     state.check_owners(manifest)?;
     state.check_subnets(manifest)?;
+    state.service_addresses_for(manifest)?;
     let state = &CachedState::new(state);
     let mut planned = Vec::new();
     let mut add = |instance: &InstanceId, action, why: String| {
@@ -165,9 +166,12 @@ fn is_active(placement: &Placement) -> bool {
     matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running | InstancePhase::Unready)
 }
 
-/// Returns whether an instance keeps its networks and their prefix lengths. A guest reads both only at boot.
+/// Returns whether an instance keeps its networks, their prefix lengths and any service address. A guest reads these
+/// only at boot.
 fn keeps_addresses(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId, spec: &VmSpec) -> bool {
+    let has_service_address = state.placement(id).is_some_and(|placement| placement.unit.service_ip().is_some());
     state.desired_spec(id).is_none_or(|before| before.addresses == spec.addresses)
+        && manifest.services.get(&id.vm).is_some_and(|service| service.internal) == has_service_address
         && spec.addresses.iter().all(|name| {
             let subnet = |networks: &PrivateNetworks| networks.get(name.as_str()).map(|network| network.subnet);
             state.ranges(name).map(|range| range.prefix).eq(manifest.ranges(name).map(|range| range.prefix))

@@ -72,6 +72,9 @@ impl Refusal {
             Self::RemoveAbsent { node } | Self::ConfirmAbsentAsDead { node } => {
                 format!("{node} has not rejoined since the cluster was recovered, and may still run VMs")
             }
+            Self::RemoveUnreachable { node, instances } if instances.first.is_empty() => {
+                format!("{node} is unreachable, and may still run a task or hold a floating address")
+            }
             Self::RemoveUnreachable { node, instances } => {
                 format!("{node} is unreachable, and may still run {instances}")
             }

@@ -10,7 +10,7 @@ use super::placement::{batch, failed_starts, placing, start_order};
 use super::policy::reserve::Reserve;
 use super::policy::sweep::Sweep;
 use super::policy::{preemption, spread};
-use super::{Clock, SLICE_BUDGET};
+use super::{Clock, SLICE_BUDGET, floating};
 use crate::command::{Command, SchedulingDecision};
 use crate::state::{QueueOrder, State};
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
@@ -136,8 +136,11 @@ impl Pass {
         self.sweep.late_hosts.update(state, self.clock);
         let last_stage = if self.sweep.is_needed(state) { Stage::Sweep { has_begun: false } } else { Stage::Done };
         if let Stage::Unsettled(cursor) = &self.stage {
+            if *cursor == Cursor::Rollouts(None) {
+                decisions = floating::decide(state);
+            }
             let mut cursor = if is_settled(state, self.clock) { Cursor::Done } else { cursor.clone() };
-            decisions = self.decide_unsettled(state, &mut cursor, budget);
+            decisions.extend(self.decide_unsettled(state, &mut cursor, budget));
             let reserves = state.settings().scheduling.reserve_failover_capacity;
             self.stage = match cursor {
                 Cursor::Done if reserves && state.unplaced_instances(None).next().is_some() => {

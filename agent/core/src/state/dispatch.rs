@@ -117,6 +117,7 @@ impl State {
             Command::BeginShutdown { timeout_seconds } => Ok(self.begin_shutdown(*timeout_seconds, at)),
             Command::CancelShutdown => Ok(self.cancel_shutdown()),
             Command::StepShutdown { began, step } => Ok(self.step_shutdown(*began, step, at)),
+            Command::DecideFloating { address, decision } => self.decide_floating(*address, *decision, attempt),
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

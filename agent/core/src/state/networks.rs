@@ -8,6 +8,7 @@ use super::{Node, State};
 use crate::manifest::{Manifest, PrivateNetworks, Violation};
 use crate::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
 use crate::refusal::Refusal;
+use crate::service::ServiceDirectory;
 use crate::types::{HostSlot, Need, NetworkName, NodeId, Subnet};
 
 impl State {
@@ -112,7 +113,8 @@ impl State {
         }
         let guests: BTreeSet<_> = self.placed_on(node).chain(self.migrations_on(node)).map(|id| &id.vm).collect();
         let has_tunnel = self.tunnel(node).is_some();
-        if guests.is_empty() && !has_tunnel {
+        let services = self.service_directory(node);
+        if guests.is_empty() && !has_tunnel && services == ServiceDirectory::default() {
             return Directory::default();
         }
         let routers = guests
@@ -129,6 +131,7 @@ impl State {
             slot: self.nodes.get(&node).and_then(|own| own.slot),
             peers: others.filter_map(|other| Some((*other, self.peer(node, *other)?))).collect(),
             networks,
+            services,
         }
     }
 
@@ -161,8 +164,9 @@ impl State {
     /// Returns whether an entry may have changed the directories of hosts that it does not otherwise concern.
     pub(super) fn may_change_directories(&self, dirty: &Dirty) -> bool {
         let has_moves = !(dirty.instances.is_empty() && dirty.node_liveness.is_empty());
+        let lists_instances = !(self.private_networks().is_empty() && self.services().is_empty());
         self.level() >= Some(SINCE)
-            && (dirty.endpoints || !dirty.manifests.is_empty() || (has_moves && !self.private_networks().is_empty()))
+            && (dirty.endpoints || !dirty.manifests.is_empty() || (has_moves && lists_instances))
     }
 }
 

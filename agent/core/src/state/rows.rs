@@ -31,7 +31,7 @@ pub(super) struct Dirty {
     pub cluster: bool,
     /// Whether the set of declared runners has changed. It has no row of its own.
     pub runners: bool,
-    /// Whether the addresses or the tunnel of a host have changed.
+    /// Whether the addresses, the tunnel or the service report of a host have changed.
     pub endpoints: bool,
     pub counters: bool,
     pub consistency_check: bool,

@@ -1,12 +1,16 @@
 //! The cluster's declarations and initial hosts.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use blixard_core::command::{Command, ManifestOrigin, NodeInfo};
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::state::State;
 use blixard_core::types::{Failover, Hash, Hypervisor, LeaseTerms, NodeId, NodeRole, Resources};
 use blixard_testkit::fixture::{self, ANONYMOUS_KEY, host, store_path};
+use serde_json::{from_value, json};
+
+pub const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
 
 /// The operator's latest declarations.
 #[derive(Clone)]
@@ -14,6 +18,8 @@ pub struct Declared {
     pub vms: BTreeMap<&'static str, Vm>,
     pub lease: LeaseTerms,
     pub servers: usize,
+    /// The policy of the floating address of the VM `web`, if it has one.
+    pub floating: Option<Failover>,
     /// The number of manifests so far. Makes each manifest unique, because a repeated one would stay pending.
     edition: u32,
 }
@@ -28,7 +34,7 @@ pub struct Vm {
 
 impl Declared {
     pub fn new(servers: usize) -> Self {
-        Self { vms: BTreeMap::new(), lease: LeaseTerms::FAST, servers, edition: 0 }
+        Self { vms: BTreeMap::new(), lease: LeaseTerms::FAST, servers, floating: None, edition: 0 }
     }
 
     pub fn vm(&mut self, name: &'static str, replicas: usize, failover: Failover) {
@@ -43,6 +49,11 @@ impl Declared {
         manifest.cluster.servers = self.servers;
         manifest.cluster.lease = self.lease;
         manifest.cluster.replace_servers_after_seconds = 20_000 + self.edition;
+        if let Some(failover) = self.floating {
+            let publish = json!([{ "address": FLOATING, "port": 80, "guestPort": 80 }]);
+            manifest.services = from_value(json!({ "web": { "failover": failover, "publish": publish } })).unwrap();
+            manifest.vms.get_mut(&"web".parse().unwrap()).unwrap().ready = "tcp://192.0.2.100:80".parse().ok();
+        }
         Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) }
     }
 }

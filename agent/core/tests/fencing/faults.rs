@@ -30,6 +30,7 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
     declared.vm("web", 3, Failover::Automatic);
     declared.vm("db", 2, if has_copies(seed) { Failover::Automatic } else { Failover::Manual });
     declared.vm("cache", 1, Failover::Automatic);
+    declared.floating = Some(Failover::Automatic);
     let mut world = World::new(seed, HOSTS, declared, mutation);
     world.suspension_limit_seconds = [300, 0, 300, 3][usize::try_from(seed / 8 % 4).expect("the index is in range")];
     world.run_for(6 * SECOND);
@@ -93,6 +94,9 @@ fn inject_fault(world: &mut World) {
     let short = world.random.between(10 * MILLISECOND, 4 * SECOND);
     let long = world.random.between(SECOND, 15 * SECOND);
     let time = if world.random.percent(60) { short } else { long };
+    if is_on && world.random.percent(15) {
+        world.host(id).taps.paused_until = now + long;
+    }
     match world.random.below(100) {
         0..14 => world.isolate(id),
         14..22 => {
@@ -215,14 +219,15 @@ fn confirmed(world: &mut World) -> Option<NodeId> {
         world.truth.placed_on(node).any(|id| {
             let placement = world.truth.instances()[id].placement.as_ref().expect("the instance is placed");
             placement.unit.failover == Failover::Manual
-        })
+        }) || world.truth.floating_on(node).any(|(_, holder)| holder.failover() == Failover::Manual)
     };
     let is_bare = |node: &NodeId| {
         let hosts = || world.hosts.values().filter(|host| host.node == *node);
         let is_off = hosts().all(|host| !host.is_on);
         let runs = hosts().any(|host| {
             let installed = host.installed.values().any(|unit| unit.failover == Failover::Manual);
-            installed || host.units.keys().any(|(_, failover)| *failover == Failover::Manual)
+            let has_address = host.taps.held_until == u64::MAX;
+            installed || has_address || host.units.keys().any(|(_, failover)| *failover == Failover::Manual)
         });
         is_off || (!is_manual(*node) && !runs)
     };
@@ -243,6 +248,7 @@ fn declare(world: &mut World) {
             if let Some(vm) = world.declared.vms.get_mut(name) {
                 let is_automatic = vm.failover == Failover::Automatic;
                 vm.failover = if is_automatic { Failover::Manual } else { Failover::Automatic };
+                world.declared.floating = Some(vm.failover);
             }
         }
         2 => {
@@ -344,7 +350,7 @@ fn heal_and_converge(world: &mut World) {
         world.wake(id);
     }
     let end = world.now + RECOVERY_TIMEOUT;
-    while !(world.is_settled() && world.all_are_armed()) {
+    while !(world.is_settled() && world.all_are_armed() && world.holders().len() == 1) {
         assert!(world.now < end, "seed {}: not everything runs that is declared: {}", world.seed, world.describe());
         if let Some(leader) = world.leader() {
             let closed: Vec<NodeId> = world

@@ -11,7 +11,7 @@ use blixard_core::unit::{Observed, ObservedVm, UnitPhase, VmUnit};
 use blixard_testkit::log_image::Image;
 
 use super::server::{EpochStart, Server};
-use super::world::{HostId, Time};
+use super::world::{HostId, Taps, Time};
 
 /// A unit's name: the instance, and the failover policy that selects the unit template.
 pub type UnitName = (InstanceId, Failover);
@@ -33,6 +33,7 @@ pub struct Host {
     pub agent_paused_until: Time,
     pub systemd_paused_until: Time,
     pub fence: Option<FenceProcess>,
+    pub taps: Taps,
     /// The unit files in the run directory, which the launcher reads.
     pub installed: BTreeMap<InstanceId, VmUnit>,
     pub units: BTreeMap<UnitName, Unit>,
@@ -213,6 +214,7 @@ impl Host {
             agent_paused_until: 0,
             systemd_paused_until: 0,
             fence: None,
+            taps: Taps::default(),
             installed: BTreeMap::new(),
             units: BTreeMap::new(),
             stuck_until: 0,

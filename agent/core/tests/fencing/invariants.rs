@@ -32,6 +32,8 @@ blixard_testkit::counters! {
         pub lost_logs: u64,
         /// Suspended instances that have resumed.
         pub resumed: u64,
+        /// The times that a kernel has got the floating address.
+        pub addresses: u64,
     }
 }
 

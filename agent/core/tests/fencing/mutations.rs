@@ -104,6 +104,12 @@ pub enum Mutation {
     SuspendsForEver,
     /// A leader fences the remaining hosts as soon as failover is no longer frozen.
     FencesReturningHosts,
+    /// A floating address has no lifetime in the kernel.
+    HoldsAddressForEver,
+    /// A tap service renews an address with the lease of another epoch.
+    HoldsAddressInAnyEpoch,
+    /// A host without a lease reports the release of an address.
+    ReleasesAddressUnarmed,
 }
 
 impl Mutation {

@@ -10,6 +10,7 @@ use super::host::UnitName;
 use super::mutations::Mutation;
 use super::world::{HostId, MILLISECOND, SECOND, Time, World};
 
+mod floating;
 mod recovery;
 mod restart;
 mod stale;

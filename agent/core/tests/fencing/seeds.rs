@@ -11,7 +11,8 @@ const SEEDS: u64 = 40;
 fn run_shard(part: u64) {
     let count = |seed| simulate(seed, Mutation::None).facts.counts;
     assert_coverage(part, SEEDS, count, |all, seeds| {
-        let each = [(all.starts, 20), (all.refused, 10), (all.stops, 2), (all.armed, 10), (all.fenced, 1)];
+        let each =
+            [(all.starts, 20), (all.refused, 10), (all.stops, 2), (all.armed, 10), (all.fenced, 1), (all.addresses, 2)];
         let some =
             [all.resets, all.hung, all.frozen, all.confirmed, all.emptied, all.stopped, all.recovered, all.restored];
         each.iter().all(|(count, least)| count / seeds >= *least)

@@ -19,12 +19,14 @@ use super::mutations::Mutation;
 use super::server::{EpochStart, Server};
 
 mod agent;
+mod floating;
 mod freezer;
 mod network;
 mod power;
 mod recovery;
 mod units;
 
+pub use floating::Taps;
 use network::Sent;
 pub use recovery::Backup;
 
@@ -95,6 +97,9 @@ enum Event {
         name: UnitName,
         run: u64,
     },
+    SyncFloating {
+        boot: Hash,
+    },
     StartFence,
     StartAgent,
     Boot,
@@ -119,6 +124,7 @@ enum Actor {
     Agent,
     Fence,
     Systemd,
+    Taps,
     /// The kernel, and the processes in units.
     Host,
     /// Hardware, which is never paused.
@@ -134,6 +140,7 @@ impl Event {
             | Self::Work { .. }
             | Self::FenceResponse { asker: Caller::Agent { .. } | Caller::Job { .. }, .. } => Actor::Agent,
             Self::FenceRequest { .. } | Self::FenceWakes { .. } => Actor::Fence,
+            Self::SyncFloating { .. } => Actor::Taps,
             Self::WatchdogFires | Self::Boot => Actor::Hardware,
             Self::FenceHangs { .. }
             | Self::FenceIsLost
@@ -347,6 +354,7 @@ impl World {
             Actor::Agent => host.agent_paused_until.max(host.paused_until),
             Actor::Fence => fence_paused.max(host.paused_until),
             Actor::Systemd => host.systemd_paused_until.max(host.paused_until),
+            Actor::Taps => host.taps.paused_until.max(host.paused_until),
             Actor::Host => host.paused_until,
             Actor::Hardware => 0,
         };
@@ -360,6 +368,8 @@ impl World {
             Event::Boot => self.boot(id),
             Event::CheckDrain(emptying) => self.check_drain(id, emptying),
             Event::PowerOffWhenEmpty => self.power_off_when_empty(id),
+            Event::SyncFloating { boot } if boot == host.clock.boot() => self.sync_floating(id),
+            Event::SyncFloating { .. } => {}
             Event::StartAgent => self.start_agent(id),
             Event::Tick { .. } | Event::Poll { .. } | Event::Deliver(_) | Event::Work { .. } => {
                 self.agent_event(id, event);

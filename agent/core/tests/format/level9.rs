@@ -1,14 +1,20 @@
-//! Golden encoding of level 9: private networks, tunnels, anti-spoofing and routers.
+//! Golden encoding of level 9: private networks, tunnels, anti-spoofing, routers and services.
+
+use std::net::Ipv4Addr;
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::format::{level_of_entry, level_of_row};
 use blixard_core::manifest::Manifest;
 use blixard_core::network::{Endpoint, PathFault, Tunnel};
+use blixard_core::service::floating::Decision;
+use blixard_core::service::{Departure, ServiceReport};
 use blixard_core::state::State;
-use blixard_core::types::{Level, NodeId, TunnelKey};
+use blixard_core::types::{Attempt, Failover, Generation, Level, NodeId, TunnelKey};
 use blixard_testkit::samples::{MANIFEST, TERM, entry, offer, samples};
 
 use super::assert_golden_encoding;
+
+const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
 
 fn registration() -> Entry {
     let mut commands = samples().into_iter().map(|entry| entry.command);
@@ -18,14 +24,24 @@ fn registration() -> Entry {
         let faults = [PathFault::Blocked, PathFault::Narrow(1200), PathFault::Fragmented(1300)];
         let endpoint = Endpoint { key: TunnelKey([7; 32]), port: 7425 };
         info.tunnel = Some(Box::new(Tunnel { endpoint, faults: (2..).map(NodeId).zip(faults).collect() }));
+        info.services = Some(Box::new(ServiceReport {
+            departed: [Departure { instance: "web-0".parse().unwrap(), generation: Generation(2), is_stop: true }]
+                .into(),
+            attached: [FLOATING].into(),
+            held: [FLOATING].into(),
+            released: [Attempt(7)].into(),
+        }));
     }
     entry(command)
 }
 
-fn additions() -> [Entry; 5] {
+fn additions() -> [Entry; 8] {
     let of_vm = |field| MANIFEST.replace(r#""restart": "always""#, field);
     let of_cluster = |text: &str, field| text.replacen('{', &format!("{{ {field},"), 1);
     let private = r#""privateNetworks": { "back": { "subnet": "10.80.0.0/24" } }"#;
+    let services = r#""services": { "web": { "network": "back", "internal": true, "publish": [
+        { "address": "192.0.2.80", "port": 80, "guestPort": 8080 }, { "port": 53, "guestPort": 53, "protocol": "udp" }] } }"#;
+    let decided = |decision| entry(Command::DecideFloating { address: FLOATING, decision });
     let offered = |text: String| entry(offer(Manifest::parse(text.as_bytes()).unwrap()));
     [
         registration(),
@@ -33,12 +49,15 @@ fn additions() -> [Entry; 5] {
         offered(of_vm(r#""router": true"#)),
         offered(of_cluster(MANIFEST, private)),
         offered(of_cluster(&of_vm(r#""needs": ["network:back"], "addresses": ["back"]"#), private)),
+        offered(of_cluster(&of_cluster(&of_vm(r#""addresses": ["back"]"#), private), services)),
+        decided(Decision::Assign(NodeId(1), Failover::Manual)),
+        decided(Decision::Release(Attempt(10))),
     ]
 }
 
 #[test]
 fn network_encoding_is_stable() {
-    assert_eq!(additions().map(|entry| level_of_entry(&entry.encode())), [Level(9); 5]);
+    assert_eq!(additions().map(|entry| level_of_entry(&entry.encode())), [Level(9); 8]);
     let raised = samples().into_iter().take(2).chain([entry(Command::RaiseLevel { level: Level(9) })]);
     assert_golden_encoding(include_str!("golden/9.txt"), Level(9), 0, &raised.chain(additions()).collect::<Vec<_>>());
 }

@@ -152,7 +152,7 @@ fn examine(
         let found = devices::bridge(classes, &name);
         let exists = found.is_some();
         let Bridge { up, mtu, uplinks, taps } = found.unwrap_or_default();
-        let calls = |tables| exists && devices::calls_netfilter(classes, sysctls, &name, tables);
+        let calls = |tables| exists && firewall::calls_netfilter(classes, sysctls, &name, tables);
         let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
         proto::Bridge {
             exists,

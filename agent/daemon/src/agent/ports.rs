@@ -10,6 +10,7 @@ use blixard_cluster::pki::user_port::{self, API_NAME};
 use blixard_cluster::transport;
 use blixard_core::state::CredentialHash;
 use blixard_core::types::{Hash, NodeName};
+use blixard_host::run_dir::RunDir;
 use http::StatusCode;
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
@@ -51,7 +52,7 @@ pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
         });
     }
     if let Some(metrics) = config.metrics.clone() {
-        let routes = metrics::routes(api.clone(), config.name().clone());
+        let routes = metrics::routes(api.clone(), config.name().clone(), RunDir::new(&config.node.run_dir));
         tasks.spawn(async move {
             let listener = ports.listen("metrics.listen", metrics.listen.into_inner()).await;
             http_listener::accept(listener, |tcp| {

@@ -122,6 +122,7 @@ pub fn start_reconciler<U: Units, F>(
             suspension: if understands >= SUSPENSION_SINCE { policy } else { SuspensionPolicy::default() },
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
             tunnel: network.borrow().tunnel().filter(|_| understands >= blixard_core::network::SINCE),
+            services: network.borrow().services.clone().filter(|_| understands >= blixard_core::network::SINCE),
             ..offered.clone()
         };
         if detects_memory {

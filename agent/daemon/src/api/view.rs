@@ -11,6 +11,7 @@ use blixard_proto::state::TokenState;
 
 mod addresses;
 mod failover;
+pub mod floating;
 pub mod forecast;
 mod health;
 mod instances;
@@ -26,6 +27,7 @@ mod redundancy;
 mod rollouts;
 pub mod rules;
 mod secret;
+mod services;
 mod shutdown;
 pub mod standbys;
 mod stuck_tasks;
@@ -54,16 +56,18 @@ pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
     let problems = problems(state, raft_status, &nodes);
     let clock = server::now().into();
     let (rollouts, rollout_problems) = rollouts::rollouts(state, clock);
+    let (services, service_problems) = services::all(state);
     let mut reply = proto::StatusReply {
         cluster: Some(cluster(state, raft_status)),
         nodes,
         held: manifests::pending(state),
         rollouts,
+        services,
         reboots: maintenance::reboots(state, clock),
         shutdown: shutdown::phase(state).map(|phase| phase.to_string()).unwrap_or_default(),
         ..proto::StatusReply::default()
     };
-    reply.add_problems(problems.into_iter().chain(rollout_problems));
+    reply.add_problems(problems.into_iter().chain(rollout_problems).chain(service_problems));
     reply
 }
 

@@ -35,6 +35,11 @@ impl ClusterMetrics {
             .add("blixard_cluster_feature_level", "Feature level of the cluster.", |cluster| {
                 number(cluster.feature_level)
             });
+        scrape.rows(&status.services, |service| vec![("vm", service.vm.clone())]).add(
+            "blixard_service_ready_replicas",
+            "Number of replicas that get new connections of the service.",
+            |service| number(service.ready.len()),
+        );
         self.record_problems(scrape);
         self.record_hosts(scrape);
         self.record_vms(scrape);

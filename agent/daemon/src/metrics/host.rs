@@ -1,5 +1,6 @@
 //! Metrics that every host exports about its agent, machine and VMs.
 
+use blixard_host::net::exchange;
 use blixard_proto::api as proto;
 
 use super::scrape::{Labels, Scrape, host_labels, instance_labels, number};
@@ -123,5 +124,13 @@ pub fn suspension(scrape: &mut Scrape, host: &str, suspension: Option<&proto::Su
         "blixard_vm_suspended",
         "Whether the instance is suspended, because its host has no lease.",
         |_| 1.0,
+    );
+}
+
+pub fn services(scrape: &mut Scrape, host: &str, status: &exchange::Status) {
+    scrape.rows(&status.connections, |(vm, _)| [vec![("vm", vm.to_string())], host_labels(host)].concat()).add(
+        "blixard_service_connections_total",
+        "Connections and UDP flows that the host has sent to the replicas of the service.",
+        |(_, count)| number(**count),
     );
 }

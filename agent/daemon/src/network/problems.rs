@@ -1,12 +1,13 @@
 //! The problems in the status of the tap service.
 
 use blixard_core::network::Directory;
-use blixard_core::types::NodeName;
+use blixard_core::types::{NodeName, VmName};
 use blixard_host::net::antispoof::{Attempt, Forgery};
-use blixard_host::net::exchange::Status;
+use blixard_host::net::exchange::{ServiceFault, Status};
 use blixard_host::net::private::{is_forwarding_off, route_within};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::boot_time;
 
 pub fn of(host: &NodeName, status: &Status, directory: &Directory) -> Vec<Problem> {
     let networks = directory.networks.iter().filter_map(|(name, network)| {
@@ -38,7 +39,36 @@ pub fn of(host: &NodeName, status: &Status, directory: &Directory) -> Vec<Proble
             format!("see `journalctl -u blixard-taps` on {host}"),
         )
     });
-    networks.chain(unfiltered).chain(forged).collect()
+    let stopped = status
+        .is_expired(boot_time::now())
+        .then(|| ServiceFault::Failed("blixard-taps.service is not running".to_owned()));
+    let services = directory
+        .services
+        .by_vm
+        .keys()
+        .filter_map(|vm| Some(of_service(host, vm, stopped.as_ref().or(status.service_faults.get(vm))?)));
+    networks.chain(unfiltered).chain(services).chain(forged).collect()
+}
+
+fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
+    let sysctl = |setting| format!("run `sysctl {setting}` on {host}, and add that to boot.kernel.sysctl");
+    let (cause, hint) = match fault {
+        ServiceFault::Failed(error) => (error.clone(), format!("see `journalctl -u blixard-taps` on {host}")),
+        ServiceFault::ForwardingOff => ("IPv4 forwarding is off".to_owned(), sysctl("net.ipv4.ip_forward=1")),
+        ServiceFault::BridgeNetfilter(bridge) => (
+            format!("br_netfilter drops the connections that it forwards to other hosts on {bridge}"),
+            format!("{}; or give {vm} a private network", sysctl("net.bridge.bridge-nf-call-iptables=0")),
+        ),
+        ServiceFault::PortInUse(port) => (
+            format!("another program listens on port {}/{}", port.port, port.protocol),
+            format!("publish another port, or stop that program; `ss -lnp sport = {}` on {host} names it", port.port),
+        ),
+    };
+    let message = format!("{host} cannot forward all connections of the service {vm}: {cause}");
+    Problem {
+        resource: vm.to_string(),
+        ..Problem::new(ProblemCode::ServiceDegraded, Subject::Host(host.as_str()), message, hint)
+    }
 }
 
 fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, directory: &Directory) -> Problem {

@@ -109,6 +109,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::PlacementRuleViolated
         | Code::StandbyUnavailable
         | Code::StandbyUnreserved
+        | Code::ServiceUnavailable
+        | Code::FloatingAddressDown
         | Code::PrimaryLost
         | Code::FailoverUnconfirmed
         | Code::WritesWaiting => Class::Consequence,
@@ -167,6 +169,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::AntiSpoofingFailed
         | Code::NetworkUnavailable
         | Code::TunnelBroken
+        | Code::ServiceDegraded
         | Code::BackupOverdue
         | Code::BackupFailed
         | Code::BackupDamaged

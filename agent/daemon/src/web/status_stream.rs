@@ -52,6 +52,7 @@ struct StatusUpdate<'a> {
     rollouts: &'a [proto::Rollout],
     reboots: &'a Option<proto::Reboots>,
     volume_jobs: &'a [proto::VolumeJob],
+    services: Vec<serde_json::Value>,
     /// A line for each of the first hosts whose loss is not survived, and for what is unknown.
     losses: Option<Vec<String>>,
     hosts: Difference<'a, proto::Node>,
@@ -130,6 +131,11 @@ async fn next(
         rollouts: &status.rollouts,
         reboots: &status.reboots,
         volume_jobs: &status.volume_jobs[..status.volume_jobs.len().min(MAX_PROBLEMS)],
+        services: status
+            .services
+            .iter()
+            .map(|one| json!({ "vm": one.vm, "endpoints": one.endpoints(), "readiness": one.readiness() }))
+            .collect(),
         losses: status.survival.as_ref().map(|survival| {
             survival.worst_first().map(proto::Loss::line).chain(survival.unknown_lines()).take(MAX_PROBLEMS).collect()
         }),

@@ -48,16 +48,6 @@ pub fn bridge(classes: &Path, name: &str) -> Option<Bridge> {
     link(name).join("bridge").exists().then(|| Bridge { up: flags & IFF_UP != 0, mtu: mtu(name), uplinks, taps })
 }
 
-/// Returns whether `br_netfilter` passes a bridge's packets to `iptables` or `ip6tables`, and so to nftables as well.
-pub fn calls_netfilter(classes: &Path, sysctls: &Path, bridge: &str, tables: &str) -> bool {
-    // The sysctl exists only while the module is loaded. Either switch enables the calls.
-    match value(&sysctls.join("bridge"), &format!("bridge-nf-call-{tables}")).as_str() {
-        "" => false,
-        "0" => value(&classes.join("net").join(bridge).join("bridge"), &format!("nf_call_{tables}")) == "1",
-        _ => true,
-    }
-}
-
 /// Returns the macvtap links on which the host itself has IPv6 enabled.
 pub fn ipv6_macvtaps(classes: &Path, sysctls: &Path) -> Vec<String> {
     let macvtaps = entries(&classes.join("net")).filter(|link| link.join("macvtap").exists());
@@ -94,6 +84,7 @@ fn value(device: &Path, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::firewall::calls_netfilter;
 
     #[test]
     fn only_active_watchdogs_that_fire_in_time_are_listed() {

@@ -11,7 +11,7 @@ use blixard_core::network::Directory;
 use blixard_sys::boot_time;
 
 use super::exchange::POLL_INTERVAL;
-use super::nft::Table;
+use super::nft::{OnChange, Table};
 use super::port::Port;
 
 /// The rules that are installed on this host.
@@ -23,7 +23,7 @@ pub(super) struct Filter {
 
 impl Filter {
     pub fn new(attempts: Vec<Attempt>) -> Self {
-        Self { table: Table::new("netdev"), attempts, read_at: Instant::now() }
+        Self { table: Table::new("netdev blixard", OnChange::Reset), attempts, read_at: Instant::now() }
     }
 
     /// Installs rules for `ports`, and removes all others.

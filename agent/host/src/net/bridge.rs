@@ -2,9 +2,9 @@
 //!
 //! A bridge is recreated when its unit restarts, for example during a NixOS switch, which leaves its taps detached.
 //! This service receives link events from the kernel and reattaches the taps. It has its own unit, so it depends
-//! neither on the agent nor on the bridge's creator. It also sets up private networks, publishes mDNS names, sends
-//! gratuitous ARP, keeps the taps' MTUs equal to their bridges', and installs the anti-spoofing rules, restoring them
-//! after a firewall reload.
+//! neither on the agent nor on the bridge's creator. It also sets up private networks and services, publishes mDNS
+//! names, sends gratuitous ARP, keeps the taps' MTUs equal to their bridges', and installs the anti-spoofing rules,
+//! restoring them after a firewall reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,11 +18,12 @@ use blixard_sys::{boot_time, error_chain};
 use sd_notify::NotifyState;
 
 use super::antispoof::Filter;
-use super::exchange::{self, Status};
+use super::exchange::{self, ServiceFault, Status};
 use super::garp::GarpAnnouncer;
 use super::mdns::MdnsResponder;
 use super::port::{self, Port};
 use super::private::PrivateNetworks;
+use super::services::Services;
 use super::tap::Taps;
 use crate::fence::is_suspended;
 use crate::files::names_in;
@@ -82,7 +83,7 @@ pub fn is_bridge(name: &str) -> bool {
 /// # Errors
 /// Netlink, the run directory or systemd is unavailable, or mDNS cannot start. systemd then restarts the unit.
 pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
-    let events = Events::subscribe().map_err(TapServiceError::Events)?;
+    let mut events = Events::subscribe().map_err(TapServiceError::Events)?;
     if let Err(error) = firewall::serve(run_dir) {
         eprintln!("blixard gate: cannot serve the firewall rules for `blixard doctor`: {error}");
     }
@@ -92,6 +93,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
         verified_at: Instant::now(),
         filter: Filter::new(Status::read(run_dir).attempts),
         private: PrivateNetworks::new(run_dir, options.tunnel_port).map_err(TapServiceError::Key)?,
+        services: Services::new(run_dir),
         mtus: MtuSync::default(),
         announcer: GarpAnnouncer::default(),
         mdns: options.names.then(MdnsResponder::new).transpose().map_err(TapServiceError::Mdns)?,
@@ -104,6 +106,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
         if events.wait(exchange::POLL_INTERVAL).map_err(TapServiceError::Events)? {
             service.filter.table.verify();
             service.private.table.verify();
+            service.services.verify();
         }
     }
 }
@@ -115,6 +118,7 @@ struct Service<'a> {
     verified_at: Instant,
     filter: Filter,
     private: PrivateNetworks,
+    services: Services,
     mtus: MtuSync,
     announcer: GarpAnnouncer,
     mdns: Option<MdnsResponder>,
@@ -170,20 +174,26 @@ impl Service<'_> {
         self.report(faults)
     }
 
-    /// Sets up the private networks, and removes those that this host refuses from `directory`.
+    /// Sets up the private networks and the services, and removes the networks that this host refuses from `directory`.
     fn apply_directory(&mut self, directory: &mut Directory) -> Status {
         let refused = self.private.refuse(directory);
         if self.verified_at.elapsed() >= exchange::POLL_INTERVAL {
             self.verified_at = Instant::now();
             self.private.dns.verify(directory);
+            _ = self.errors.record("count the connections of services", self.services.count_connections());
         }
         let created = self.errors.record("set up the private networks", self.private.sync(directory));
         let networks = directory.networks.keys().map(|name| (name.clone(), created.clone()));
-        Status {
+        let mut status = Status {
             endpoint: self.private.endpoint(),
             networks: networks.chain(refused.into_iter().map(|(name, why)| (name, Err(why)))).collect(),
             ..Status::default()
+        };
+        if let Err(error) = self.errors.record("set up the services", self.services.sync(directory, &mut status)) {
+            let all = directory.services.by_vm.keys();
+            status.service_faults = all.map(|vm| (vm.clone(), ServiceFault::Failed(error.clone()))).collect();
         }
+        status
     }
 
     /// Installs the rules and the DHCP leases of the taps, and publishes the completed `status`.

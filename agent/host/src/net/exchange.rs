@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blixard_core::manifest::PublishedPort;
 use blixard_core::network::{Directory, Endpoint};
-use blixard_core::types::{BootTime, NetworkName};
+use blixard_core::service::ServiceReport;
+use blixard_core::types::{BootTime, NetworkName, VmName};
 use blixard_sys::boot_time;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +33,23 @@ pub struct Status {
     /// Why the anti-spoofing rules are not installed.
     pub filter_error: Option<String>,
     pub attempts: Vec<Attempt>,
+    /// `None` without services.
+    pub services: Option<ServiceReport>,
+    pub service_faults: BTreeMap<VmName, ServiceFault>,
+    /// The connections that this host has sent to the replicas of each service.
+    pub connections: BTreeMap<VmName, u64>,
+}
+
+/// Why a service does not work on this host.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ServiceFault {
+    /// The error of a step.
+    Failed(String),
+    ForwardingOff,
+    /// The replicas are behind this bridge. With `br_netfilter`, a translated packet cannot leave by the port of its arrival.
+    BridgeNetfilter(String),
+    /// A program of the host listens on it.
+    PortInUse(PublishedPort),
 }
 
 impl Status {
@@ -44,10 +63,14 @@ impl Status {
     }
 
     fn network_at(&self, name: &NetworkName, now: BootTime) -> Option<Result<(), String>> {
-        if self.updated_at.until(now) > EXPIRY {
+        if self.is_expired(now) {
             return Some(Err("blixard-taps.service is not running".to_owned()));
         }
         self.networks.get(name).cloned()
+    }
+
+    pub fn is_expired(&self, now: BootTime) -> bool {
+        self.updated_at.until(now) > EXPIRY
     }
 
     pub fn has_network(&self, name: &NetworkName) -> bool {

@@ -7,7 +7,7 @@ use std::fs::{self, Permissions};
 use std::io::{self, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_sys::ignore_missing;
@@ -32,6 +32,14 @@ pub fn ruleset(run_dir: &RunDir) -> io::Result<String> {
 /// Returns the taps on this host that need anti-spoofing rules.
 pub fn antispoof_taps(run_dir: &RunDir) -> Vec<String> {
     installed(run_dir).unwrap_or_default().iter().flat_map(|vm| port::of(&vm.unit)).map(|port| port.tap).collect()
+}
+
+/// Returns whether `br_netfilter` passes a bridge's packets to `iptables` or `ip6tables`, and so to nftables as well.
+pub fn calls_netfilter(classes: &Path, sysctls: &Path, bridge: &str, tables: &str) -> bool {
+    // The sysctl exists only while the module is loaded. Either switch enables the calls.
+    let Ok(global) = fs::read_to_string(sysctls.join(format!("bridge/bridge-nf-call-{tables}"))) else { return false };
+    let own = fs::read_to_string(classes.join(format!("net/{bridge}/bridge/nf_call_{tables}"))).unwrap_or_default();
+    global.trim() != "0" || own.trim() == "1"
 }
 
 /// Serves the ruleset from a separate thread, so that a large listing does not delay tap reconciliation.

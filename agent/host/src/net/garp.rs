@@ -50,7 +50,7 @@ impl GarpAnnouncer {
         self.0.retain(|known| current.iter().any(|(address, _)| address == known));
         for (address, port) in current {
             if !self.0.contains(&address) {
-                announce(&address)?;
+                announce(address.ip, address.mac, address.bridge_index)?;
                 // A bridge does not learn from the frames that its host sends.
                 let entry = ["dev", &port.tap, "master", "dynamic"];
                 let result = run_tool(Command::new("bridge").args(["fdb", "replace"]).args(&port.mac).args(entry), "");
@@ -81,14 +81,21 @@ fn parse_mac(mac: &str) -> Option<[u8; 6]> {
     bytes?.try_into().ok()
 }
 
-fn announce(address: &VmAddress) -> Result<(), Errno> {
-    let socket = socket(AddressFamily::PACKET, SocketType::RAW, None)?;
-    sendto(&socket, &frame(address), SendFlags::empty(), &SockaddrLl::from_ifindex(address.bridge_index)).map(drop)
+/// Announces an address of this host itself.
+pub fn announce_own(ip: Ipv4Addr, link: &str) -> io::Result<()> {
+    let mac = link::attribute::<String>(link, "address").and_then(|mac| parse_mac(&mac));
+    let (mac, index) = mac.zip(link::index(link)).ok_or(Errno::NODEV)?;
+    Ok(announce(ip, mac, index)?)
 }
 
-/// Builds a gratuitous ARP frame: a broadcast request from the VM for its own address.
-fn frame(VmAddress { ip, mac, .. }: &VmAddress) -> Vec<u8> {
-    let mut frame = [&BROADCAST[..], mac, &ARP_REQUEST_HEADER, mac, &ip.octets(), &[0; 6], &ip.octets()].concat();
+fn announce(ip: Ipv4Addr, mac: [u8; 6], link_index: u32) -> Result<(), Errno> {
+    let socket = socket(AddressFamily::PACKET, SocketType::RAW, None)?;
+    sendto(&socket, &frame(ip, mac), SendFlags::empty(), &SockaddrLl::from_ifindex(link_index)).map(drop)
+}
+
+/// Builds a gratuitous ARP frame: a broadcast request from the owner for its own address.
+fn frame(ip: Ipv4Addr, mac: [u8; 6]) -> Vec<u8> {
+    let mut frame = [&BROADCAST[..], &mac, &ARP_REQUEST_HEADER, &mac, &ip.octets(), &[0; 6], &ip.octets()].concat();
     frame.resize(MIN_FRAME_BYTES, 0);
     frame
 }
@@ -128,7 +135,7 @@ mod tests {
     #[test]
     fn the_frame_is_an_arp_request_for_the_vms_own_address() {
         let mac = parse_mac("02:00:00:00:00:1f").unwrap();
-        let frame = frame(&VmAddress { ip: [10, 0, 0, 4].into(), mac, tap_index: 7, bridge_index: 3 });
+        let frame = frame([10, 0, 0, 4].into(), mac);
         let expected =
             [&[0xff; 6][..], &mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1], &mac, &[10, 0, 0, 4], &[0; 6], &[10, 0, 0, 4]];
         assert_eq!((frame.len(), &frame[..42]), (60, &expected.concat()[..]));

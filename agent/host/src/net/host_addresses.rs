@@ -11,6 +11,7 @@ use blixard_core::command::MAX_HOST_ADDRESSES;
 
 use crate::net::bridge::is_bridge;
 use crate::net::private;
+use crate::net::services::FLOATING_LABEL;
 use crate::run_dir::{self, RunDir};
 
 /// Returns the last published addresses, or an empty set if the taps service has not run yet.
@@ -20,7 +21,9 @@ pub fn read(run_dir: &RunDir) -> BTreeSet<IpAddr> {
 
 /// Publishes the current addresses if they have changed.
 pub(super) fn publish(run_dir: &RunDir) -> io::Result<()> {
-    let all = if_addrs::get_if_addrs()?.into_iter().filter(|link| !private::is_own(&link.name));
+    let all = if_addrs::get_if_addrs()?
+        .into_iter()
+        .filter(|link| !private::is_own(&link.name) && link.name != FLOATING_LABEL);
     let current = select(all.map(|link| (is_bridge(&link.name), link.ip())));
     if current == read(run_dir) { Ok(()) } else { run_dir::write(&path(run_dir), &current).map_err(io::Error::other) }
 }

@@ -1,6 +1,10 @@
-//! Reads the attributes of network interfaces from sysfs.
+//! Reads the attributes of network interfaces from the kernel.
 
+use std::io;
+use std::net::Ipv4Addr;
 use std::str::FromStr;
+
+use if_addrs::IfAddr;
 
 use super::tap::{IFF_UP, SYS_CLASS_NET, parse_hex};
 
@@ -16,4 +20,14 @@ pub fn index(link: &str) -> Option<u32> {
 
 pub fn is_up(link: &str) -> bool {
     attribute::<String>(link, "flags").is_some_and(|flags| parse_hex(&flags) & IFF_UP != 0)
+}
+
+/// Returns each IPv4 address of this host, with its label, which is its link by default, and its prefix length.
+pub fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
+    let all = if_addrs::get_if_addrs()?.into_iter();
+    Ok(all
+        .filter_map(
+            |link| if let IfAddr::V4(own) = link.addr { Some((link.name, own.ip, own.prefixlen)) } else { None },
+        )
+        .collect())
 }

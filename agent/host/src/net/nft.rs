@@ -1,4 +1,4 @@
-//! The nftables tables named `blixard`, which the tap service owns.
+//! The nftables tables that the tap service owns.
 
 use std::fmt::Display;
 use std::io;
@@ -6,9 +6,18 @@ use std::process::Command;
 
 use blixard_sys::program::run_tool;
 
-/// The table of one family.
+/// What a change of a table's rules does to its sets and counters.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OnChange {
+    Reset,
+    /// Chains also stay, without their rules.
+    Keep,
+}
+
 pub struct Table {
-    family: &'static str,
+    /// The family and the name.
+    name: &'static str,
+    on_change: OnChange,
     /// `None` if the kernel's table is unknown.
     body: Option<String>,
     /// The table as nftables listed it after it was written.
@@ -16,24 +25,25 @@ pub struct Table {
 }
 
 impl Table {
-    pub const fn new(family: &'static str) -> Self {
-        Self { family, body: None, listing: String::new() }
+    pub const fn new(name: &'static str, on_change: OnChange) -> Self {
+        Self { name, on_change, body: None, listing: String::new() }
     }
 
     pub fn has(&self, body: &str) -> bool {
         self.body.as_deref() == Some(body)
     }
 
-    /// Replaces the table in one transaction, so that no packet passes between the old and the new rules. An empty
-    /// `body` removes it.
+    /// Replaces the rules in one transaction, so that no packet passes between the old and the new rules. An empty
+    /// `body` removes the table.
     pub fn sync(&mut self, body: String) -> io::Result<()> {
         if self.has(&body) {
             return Ok(());
         }
         self.body = None;
-        let table = format!("table {} blixard", self.family);
+        let table = format!("table {}", self.name);
+        let clear = if self.on_change == OnChange::Keep && !body.is_empty() { "flush" } else { "delete" };
         let new = if body.is_empty() { String::new() } else { format!("{table} {{\n{body}}}\n") };
-        run_tool(Command::new("nft").args(["-f", "-"]), &format!("add {table}\ndelete {table}\n{new}"))?;
+        run_tool(Command::new("nft").args(["-f", "-"]), &format!("add {table}\n{clear} {table}\n{new}"))?;
         self.listing = if body.is_empty() { String::new() } else { self.list()? };
         self.body = Some(body);
         Ok(())
@@ -42,35 +52,40 @@ impl Table {
     /// Makes the next [`Self::sync`] restore the table if another program has changed or removed it.
     pub fn verify(&mut self) {
         let Some(body) = self.body.as_ref().filter(|body| !body.is_empty()) else { return };
-        if !self.list().is_ok_and(|listing| listing == self.listing && has_all_drops(&listing, body)) {
-            eprintln!("blixard gate: the table {} blixard was changed or removed; restoring it", self.family);
+        if !self.list().is_ok_and(|listing| listing == self.listing && has_all_verdicts(&listing, body)) {
+            eprintln!("blixard gate: the table {} was changed or removed; restoring it", self.name);
             self.body = None;
         }
     }
 
     /// Omits the comments, in which nftables counts the elements of sets.
     fn list(&self) -> io::Result<String> {
-        let listing = list(&["table", self.family, "blixard"])?;
+        let listing = list(&["table", self.name])?;
         Ok(listing.lines().filter_map(|line| line.split('#').next()).map(str::trim_end).collect::<Vec<_>>().join("\n"))
     }
 }
 
 /// The first listing is not proof by itself, because the table may have been flushed just before it was taken.
-fn has_all_drops(listing: &str, body: &str) -> bool {
-    let [found, written] = [listing, body].map(|text| text.lines().filter(|line| line.ends_with("drop")).count());
+fn has_all_verdicts(listing: &str, body: &str) -> bool {
+    let [found, written] = [listing, body]
+        .map(|text| text.lines().filter(|line| line.ends_with("drop") || line.ends_with("accept")).count());
     found == written
 }
 
-/// Returns the output of `nft list`, without the elements of named sets.
+/// Returns the output of `nft list`, without the elements of named sets and the values of counters.
 pub fn list(object: &[&str]) -> io::Result<String> {
-    run_tool(Command::new("nft").args(["--terse", "list"]).args(object), "")
+    run_tool(Command::new("nft").args(["--terse", "--stateless", "list"]).args(object), "")
+}
+
+/// Returns an anonymous set or map, or `None` without elements.
+pub fn braced(elements: impl IntoIterator<Item = impl Display>) -> Option<String> {
+    let elements: Vec<_> = elements.into_iter().map(|element| element.to_string()).collect();
+    (!elements.is_empty()).then(|| format!("{{ {} }}", elements.join(", ")))
 }
 
 /// Returns the declaration of a named set, which unlike an anonymous one may be empty.
 pub fn set(name: &str, kind: &str, elements: impl IntoIterator<Item = impl Display>) -> String {
-    let elements: Vec<_> = elements.into_iter().map(|element| element.to_string()).collect();
-    let elements =
-        if elements.is_empty() { String::new() } else { format!("elements = {{ {} }};", elements.join(", ")) };
+    let elements = braced(elements).map(|all| format!("elements = {all};")).unwrap_or_default();
     format!("set {name} {{ type {kind}; {elements} }}\n")
 }
 
@@ -81,6 +96,6 @@ mod tests {
     #[test]
     fn a_table_that_was_flushed_before_its_first_listing_is_not_intact() {
         let body = "chain tap7 {\nether saddr != 02:00:00:00:00:10 drop\n}\n";
-        assert_eq!([body, "chain tap7 {\n}\n"].map(|listing| has_all_drops(listing, body)), [true, false]);
+        assert_eq!([body, "chain tap7 {\n}\n"].map(|listing| has_all_verdicts(listing, body)), [true, false]);
     }
 }

@@ -22,7 +22,7 @@ pub use links::route_within;
 pub(super) use links::{host_mac, is_own};
 
 use super::link;
-use super::nft::Table;
+use super::nft::{OnChange, Table};
 use super::tap::Taps;
 use crate::run_dir::RunDir;
 
@@ -65,7 +65,7 @@ pub(super) struct PrivateNetworks {
 impl PrivateNetworks {
     pub fn new(run_dir: &RunDir, port: Option<u16>) -> io::Result<Self> {
         Ok(Self {
-            table: Table::new("inet"),
+            table: Table::new("inet blixard", OnChange::Reset),
             tunnel: port.map(|port| tunnel::Tunnel::new(run_dir, port)).transpose()?,
             forwarding: forwarding::Forwarding::default(),
             dns: dns::Dns::new(run_dir),

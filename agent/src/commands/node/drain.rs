@@ -185,9 +185,12 @@ fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
 /// Describes the instances and tasks that remain on a draining node and why, or returns `None` if it is empty.
 pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
     let there: Vec<_> = status.instances.iter().filter(|instance| instance.node == member.name).collect();
-    let tasks = (member.held as usize).saturating_sub(there.len());
+    let ports = status.services.iter().flat_map(|service| &service.ports);
+    let floating: BTreeSet<_> = ports.filter(|port| port.holder == member.name).map(|port| &port.address).collect();
+    let tasks = (member.held as usize).saturating_sub(there.len() + floating.len());
     let held = format!("{} and {}", amounts::count(there.len(), "instance"), amounts::count(tasks, "task"));
     let mut text = format!("{} still has {held}", member.name);
+    text.extend(floating.iter().map(|address| format!("; it has not released the floating address {address}")));
     // An instance that has stopped still needs the host of its volumes, until its standby has closed a complete copy.
     let is_copying = |instance: &proto::Instance| {
         instance.standby.as_ref().and_then(proto::Standby::purpose) == Some(StandbyPurpose::Move)

@@ -1,5 +1,6 @@
 //! The text of `blixard explain`.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use blixard_core::untrusted::escape;
@@ -64,6 +65,9 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         );
         text += &verdicts(explained, "also eligible");
     }
+    // Each replica has the lines of its VM.
+    let floating: BTreeSet<_> = reply.instances.iter().flat_map(|explained| &explained.floating).collect();
+    text.extend(floating.into_iter().map(|line| format!("{}\n", escape(line))));
     fold(&text, width::stdout())
 }
 

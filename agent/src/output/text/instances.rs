@@ -11,8 +11,8 @@ use super::{Style, or_dash};
 use crate::output::table::{Cell, Colour, Table};
 use crate::output::usage::InstanceDetails;
 use crate::output::volumes::standby;
-use crate::output::width;
 use crate::output::wrap::hang;
+use crate::output::{services, width};
 
 pub fn instances(instances: &[proto::Instance], style: Style) -> String {
     instance_table(instances, style).render(style.coloured)
@@ -51,8 +51,8 @@ pub fn instance_colour(state: Option<InstanceState>) -> Colour {
     }
 }
 
-pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], style: Style) -> String {
-    let mut text = instances(named, style);
+pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], own: &[proto::Service], style: Style) -> String {
+    let mut text = instances(named, style) + &services::text(own, width::stdout());
     for (instance, details) in named.iter().zip(details) {
         let _ = writeln!(text, "\n{}", instance.name);
         let mut field = |label: &str, value: &str| {

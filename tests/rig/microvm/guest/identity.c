@@ -52,29 +52,34 @@ static char *read_file(const char *path) {
 
 static int create(const char *path, int mode) { return open(path, O_WRONLY | O_CREAT | O_CLOEXEC | mode, 0644); }
 
-// Replaces the address with the one that the cluster has assigned on the secrets disk, if any.
-static void read_assigned(char *address) {
+// Replaces the address with the one that the cluster has assigned on the secrets disk, if any. A service's may follow.
+static void read_assigned(char *address, char *service) {
     char *line = strstr(read_file(FIRMWARE "credentials/raw"), "\nnetwork-0 ");
     char encoded[1024];
     unsigned char decoded[1024] = {0};
     if (line && sscanf(line, "%*s %1023s", encoded) == 1 && b64_pton(encoded, decoded, sizeof decoded - 1) > 0) {
-        sscanf((char *)decoded, "%*s %15[0-9.]", address);
+        sscanf((char *)decoded, "%*s %15[0-9.]/%*d %15[0-9.]", address, service);
     }
 }
 
-static void set_address(int control, unsigned long request, const char *address) {
-    struct ifreq link = {.ifr_name = "eth0"};
+static void set_address(int control, const char *label, unsigned long request, const char *address) {
+    struct ifreq link = {0};
+    strcpy(link.ifr_name, label);
     *(struct sockaddr_in *)&link.ifr_addr = (struct sockaddr_in){AF_INET, 0, {inet_addr(address)}};
     check(ioctl(control, request, &link), address);
 }
 
-static void connect_network(const unsigned char *mac, const char *address) {
+static void connect_network(const unsigned char *mac, const char *address, const char *service) {
     int control = socket(AF_PACKET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
     struct ifreq link = {.ifr_name = "eth0", .ifr_hwaddr.sa_family = ARPHRD_ETHER};
     memcpy(link.ifr_hwaddr.sa_data, mac, ETH_ALEN);
     check(ioctl(control, SIOCSIFHWADDR, &link), "cannot set the MAC address");
-    set_address(control, SIOCSIFADDR, address);
-    set_address(control, SIOCSIFNETMASK, "255.255.255.0");
+    set_address(control, "eth0", SIOCSIFADDR, address);
+    set_address(control, "eth0", SIOCSIFNETMASK, "255.255.255.0");
+    if (*service) {
+        set_address(control, "eth0:1", SIOCSIFADDR, service);
+        set_address(control, "eth0:1", SIOCSIFNETMASK, "255.255.255.255");
+    }
     link.ifr_flags = IFF_UP | IFF_BROADCAST | IFF_MULTICAST;
     check(ioctl(control, SIOCSIFFLAGS, &link), "cannot bring the link up");
 
@@ -106,6 +111,8 @@ static _Noreturn void serve(int listener, const char *name, const char *boot) {
     signal(SIGPIPE, SIG_IGN);
     for (;;) {
         int client = accept(listener, NULL, NULL);
+        // A connection that was cut must not block all others.
+        setsockopt(client, SOL_SOCKET, SO_RCVTIMEO, &(struct timeval){10}, sizeof(struct timeval));
         if (read(client, text, sizeof text) > 0) {
             dprintf(client, PAGE, name, boot);
         }
@@ -120,7 +127,7 @@ int main(void) {
         usleep(50000);
     }
     // If the snapshot was taken during a read, its result is the start of one text and the end of another.
-    char name[64], address[16], boot[64];
+    char name[64], address[16], service[16] = "", boot[64];
     unsigned char mac[ETH_ALEN];
     int fields = sscanf(read_file(FIRMWARE "vm/raw"), "%63s %15s %hhx:%hhx:%hhx:%hhx:%hhx:%hhx %63s", name, address, mac,
                         mac + 1, mac + 2, mac + 3, mac + 4, mac + 5, boot);
@@ -142,8 +149,8 @@ int main(void) {
     if (has_workload) {
         start("/bin/workload");
     }
-    read_assigned(address);
-    connect_network(mac, address);
+    read_assigned(address, service);
+    connect_network(mac, address, service);
     dprintf(STDOUT_FILENO, "guest ready: " PAGE, name, boot);
     serve(listener, name, boot);
 }

@@ -3,7 +3,6 @@
 import tunnels
 from manifests import without_vms
 from router import OUTSIDE, Router
-from store import mac
 
 DATABASE = "orders-0.backend.internal"
 SECRET = "plain-text-of-a-row"
@@ -16,14 +15,6 @@ echo "lease: $ip/$mask $mtu $domain"
 hosts = [alpha, beta, gamma]
 router = Router(hosts, far=gamma)
 tunnels.prepare(hosts)
-
-
-def attached(name, spec):
-    """Does to a prebuilt runner what the option `network` does to a guest."""
-    tap = f"vm-{name}-0"
-    lists = f"echo '#: {tap} bx-backend' > blixard-bridges; echo '#: {mac(f'{name}-0')} {tap}' > blixard-addresses"
-    (runner,) = {add_changed_runner(host, spec["runners"][0], f"cd bin; {lists}") for host in hosts}
-    return spec | {"runners": [runner], "needs": ["network:backend"], "addresses": ["backend"]}
 
 
 def inside(vm, command):
@@ -55,7 +46,7 @@ with subtest("guests pass their checks, and get their address, MTU, gateway and 
     wait_for("the leases", lambda: status(alpha)["nodes"], lambda nodes: all(one["lease"] == "armed" for one in nodes))
     router.capture()
     wanted = manifest(alpha)
-    apply(alpha, wanted | {"vms": {name: attached(name, spec) for name, spec in wanted["vms"].items()}})
+    apply(alpha, wanted | {"vms": {name: tunnels.attached(hosts, name, spec) for name, spec in wanted["vms"].items()}})
     (web,), (orders,) = (wait_for_state(alpha, instance, "running")["addresses"] for instance in ("web-0", "orders-0"))
     for vm, ip in (("web", web), ("orders", orders)):
         said = inside(vm, f"echo {shlex.quote(CONFIGURE)} > /bin/lease; chmod +x /bin/lease; udhcpc -q -n -s /bin/lease")

@@ -16,9 +16,9 @@ impl State {
         self.nodes.get(&node).is_none_or(|node| node.leaving || node.availability.is_draining())
     }
 
-    /// Returns the number of instances and tasks still placed on `node`.
+    /// Returns the number of instances, tasks and floating addresses still on `node`.
     pub fn workload_count(&self, node: NodeId) -> usize {
-        self.placed_on(node).count() + self.tasks_on(node).count()
+        self.placed_on(node).count() + self.tasks_on(node).count() + self.floating_on(node).count()
     }
 
     pub(in crate::state) fn set_availability(

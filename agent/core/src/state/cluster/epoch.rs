@@ -142,6 +142,7 @@ impl State {
         let epoch = cluster.epoch;
         self.invalidate_all_copies();
         self.forget_all_migrations();
+        self.forget_floating();
         self.record_cluster_event(ClusterEvent::EpochStarted { how, epoch });
         self.commit_without_entry(at);
         Ok((first, raft))

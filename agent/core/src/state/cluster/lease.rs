@@ -129,7 +129,6 @@ impl Lease {
 impl State {
     /// Returns why a new placement of `spec` would have manual failover, or `None` if it would be automatic.
     pub fn manual_failover_reason(&self, spec: &VmSpec) -> Option<ManualFailoverReason> {
-        let servers = self.configured_servers();
         if spec.host.is_some() {
             Some(ManualFailoverReason::Pinned)
         } else if spec.failover == Failover::Manual {
@@ -138,7 +137,15 @@ impl State {
             Some(ManualFailoverReason::LocalState)
         } else if crate::types::Need::has_unfenced_storage(&spec.needs) {
             Some(ManualFailoverReason::SharedStorage)
-        } else if servers < MIN_SERVERS {
+        } else {
+            self.manual_cluster_reason()
+        }
+    }
+
+    /// Returns why nothing in this cluster can have automatic failover.
+    pub(in crate::state) fn manual_cluster_reason(&self) -> Option<ManualFailoverReason> {
+        let servers = self.configured_servers();
+        if servers < MIN_SERVERS {
             Some(ManualFailoverReason::FewServers { servers })
         } else if !self.has_fence() {
             Some(ManualFailoverReason::NoFence)
@@ -197,6 +204,7 @@ impl State {
         if has_lost_lease {
             self.count_fenced_instances(node, at);
         }
+        self.free_floating(node, |holder| holder.failover() == Failover::Automatic);
         self.release_placements(node, LostReason::Fenced, |failover| failover == Failover::Automatic);
         Ok(Reply::Done)
     }
@@ -226,6 +234,7 @@ impl State {
         if volumes == LocalVolumes::Abandon {
             self.abandon_volumes(node);
         }
+        self.free_floating(node, |_| true);
         self.release_placements(node, LostReason::ConfirmedDead, |_| true);
         self.end_tasks(node, AbortReason::NodeConfirmedDead, at);
         Ok(Reply::Done)

@@ -77,10 +77,9 @@ impl State {
         let member = self.nodes.get_mut(&node).expect("the node was looked up above");
         let role = member.token_role.unwrap_or(role);
         self.dirty.endpoints |= member.address != *address
-            || member
-                .info
-                .as_ref()
-                .is_none_or(|known| known.addresses != info.addresses || known.tunnel != info.tunnel);
+            || member.info.as_ref().is_none_or(|known| {
+                known.addresses != info.addresses || known.tunnel != info.tunnel || known.services != info.services
+            });
         if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);
             member.supported_level = supported_level;
@@ -96,6 +95,7 @@ impl State {
             self.record_storage_of_node(node);
         }
         self.assign_slot(node);
+        self.confirm_releases(node);
         self.set_node_alive(node, true, at)
     }
 

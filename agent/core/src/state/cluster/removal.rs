@@ -34,9 +34,11 @@ impl State {
         leaving.filter(|node| self.is_empty(*node))
     }
 
-    /// Returns whether `node` has no instances or tasks.
+    /// Returns whether `node` has no instances, tasks or floating addresses.
     pub fn is_empty(&self, node: NodeId) -> bool {
-        self.placed_on(node).next().is_none() && self.tasks_on(node).next().is_none()
+        self.placed_on(node).next().is_none()
+            && self.tasks_on(node).next().is_none()
+            && self.floating_on(node).next().is_none()
     }
 
     /// Starts removing a node at an operator's request. With `dead`, the operator guarantees that the node runs nothing
@@ -134,6 +136,7 @@ impl State {
         for id in &placed {
             self.release_placement(id, InstanceEvent::Lost(LostReason::Removed));
         }
+        self.free_floating(node, |_| true);
         self.end_tasks(node, AbortReason::NodeRemoved, at);
         self.drop_node(node);
     }

@@ -1,6 +1,7 @@
 //! Event kinds and their text. Add new variants at the end: the position is part of the encoding.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
@@ -159,6 +160,9 @@ pub enum NodeEvent {
     },
     /// The node's host has booted.
     Booted,
+    /// The node became the holder of a floating address.
+    AddressAssigned(Ipv4Addr),
+    AddressReleased(Ipv4Addr),
 }
 
 /// An event of the cluster.
@@ -241,6 +245,8 @@ impl Event {
                 NodeEvent::ServerAdded => "enlisted",
                 NodeEvent::ManifestPending { .. } => "held",
                 NodeEvent::Booted => "booted",
+                NodeEvent::AddressAssigned(_) => "address-assigned",
+                NodeEvent::AddressReleased(_) => "address-released",
             },
             EventKind::Cluster(what) => match what {
                 ClusterEvent::ManifestApplied { .. } => "head",
@@ -396,6 +402,7 @@ impl NodeEvent {
             Self::Armed { epoch } => format!("lease acquired (epoch {epoch})"),
             Self::Fenced { epoch } => format!("lease expired (epoch {epoch})"),
             Self::ConfirmedDead => "confirmed by an operator".to_owned(),
+            Self::AddressAssigned(ip) | Self::AddressReleased(ip) => format!("floating address {ip}"),
             Self::ServerAdded => "selected to become a server".to_owned(),
             Self::ManifestPending { manifest } => {
                 format!("the host declares manifest {}, which is pending", manifest.short())

@@ -1,7 +1,7 @@
 //! IP address allocation for VMs. An instance keeps its addresses across nodes until its VM is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
@@ -96,6 +96,7 @@ impl State {
             return Ok(known.to_vec());
         }
         let mut taken = self.ips_of_others(id);
+        taken.extend(self.taken_service_addresses());
         let reserved = self.skips_reserved_addresses().then(|| self.reserved_addresses());
         let mut known = known.to_vec();
         let mut assigned = Vec::new();
@@ -135,17 +136,24 @@ impl State {
         let id = &unit.instance;
         let none = |network: &str| Refusal::NoFreeAddress { instance: id.clone(), network: network.to_owned() };
         let assigned = self.addresses_for(id, spec).map_err(none)?;
-        let addresses = self.unit_addresses(&assigned);
+        let addresses = self.unit_addresses(&assigned, self.service_address_of_guest(&unit));
         Ok((assigned, VmUnit { addresses, ..unit }))
     }
 
-    fn unit_addresses(&self, assigned: &[AssignedAddresses]) -> Option<Box<UnitAddresses>> {
+    fn unit_addresses(&self, assigned: &[AssignedAddresses], service: Option<Ipv4Addr>) -> Option<Box<UnitAddresses>> {
         let guarded: Vec<_> = self.networks().values().flatten().copied().collect();
         let text = |assigned: &AssignedAddresses| {
             let of_family =
                 |ip: &IpAddr| self.ranges(&assigned.network).find(|range| range.first.is_ipv4() == ip.is_ipv4());
             let with_prefix = |ip: &IpAddr| Some(format!("{ip}/{}", of_family(ip)?.prefix));
-            assigned.ips.iter().filter_map(with_prefix).collect::<Vec<_>>().join(" ")
+            let shared = service.filter(|ip| self.ranges(&assigned.network).any(|range| range.contains(&(*ip).into())));
+            assigned
+                .ips
+                .iter()
+                .filter_map(with_prefix)
+                .chain(shared.map(|ip| format!("{ip}/32")))
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         let is_private =
             assigned.iter().any(|assigned| self.private_networks().contains_key(assigned.network.as_str()));

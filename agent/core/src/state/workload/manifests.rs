@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{ManifestOrigin, ManifestReply, Reply};
 use crate::format::{self, VALUES_SINCE};
-use crate::manifest::{AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, networks, nodes};
+use crate::manifest::{
+    AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, networks, nodes, services,
+};
 use crate::refusal::Refusal;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
 use crate::types::{Hash, NodeId, Timestamp, VmName};
@@ -134,7 +136,7 @@ impl State {
                 self.hold_manifest(node, by_hash(), at)
             } else {
                 let result = self.set_current_manifest(index, &manifest, Some(hash), from.clone(), at);
-                // A refused subnet depends on the hosts, whose changes do not clear this cache.
+                // A refused subnet or address depends on the hosts, whose changes do not clear this cache.
                 let conflict = result.clone().err().filter(|why| !matches!(why, Refusal::InvalidManifest { .. }));
                 self.known_conflict = KnownConflict(conflict.map(|conflict| (hash, conflict)));
                 result.inspect(|_| self.clear_pending_manifests(host))?
@@ -277,6 +279,7 @@ impl State {
         let mut lines = self.settings().differences(&manifest.cluster);
         lines.extend(nodes::differences(self.declared_nodes(), &manifest.nodes));
         lines.extend(networks::differences(self.manifest_outline().unwrap_or(&Manifest::default()), manifest));
+        lines.extend(services::differences(self.services(), &manifest.services));
         lines
     }
 
@@ -302,6 +305,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         self.check_owners(manifest)?;
         self.check_subnets(manifest)?;
+        self.set_service_addresses(self.service_addresses_for(manifest)?);
         let inline = if content.is_some() { manifest.without_vms() } else { manifest.clone() };
         let stored = StoredManifest { inline, content };
         let hash = stored.hash();

@@ -11,7 +11,6 @@ use blixard_core::unit::VmUnit;
 
 use super::network::Message;
 use super::{Caller, Event, HostId, MILLISECOND, SECOND, TICK, World};
-use crate::cluster;
 use crate::host::{Agent, Job, RunPhase};
 use crate::mutations::Mutation;
 
@@ -83,6 +82,9 @@ impl World {
         }
         self.call_fence(id, Caller::Agent { boot }, FenceRequest::Status);
         self.reconcile_units(id, boot);
+        if self.declared.floating.is_some() {
+            self.exchange_with_taps(id);
+        }
     }
 
     /// Registers the host's current boot, retrying until the cluster has recorded it. By then, earlier operator
@@ -97,7 +99,7 @@ impl World {
         let is_known = member.boot == Some(boot);
         agent.is_registered |= is_known;
         if !agent.is_registered && self.random.percent(30) {
-            self.propose(id, cluster::registration(node.0, role, boot));
+            self.propose(id, self.registration(id, role));
         }
     }
 

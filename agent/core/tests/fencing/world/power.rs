@@ -5,7 +5,7 @@ use blixard_core::fence::FenceRequest;
 use blixard_core::types::{Availability, Failover, Hash};
 
 use super::units::BOUND_KILL;
-use super::{Caller, Event, HostId, MILLISECOND, SECOND, Time, World};
+use super::{Caller, Event, HostId, MILLISECOND, SECOND, Taps, Time, World};
 use crate::host::{Clock, Disk, HardwareWatchdog, Host, UnitName};
 use crate::mutations::Mutation;
 
@@ -40,6 +40,9 @@ impl World {
         let agent = self.random.below(SECOND);
         self.schedule(fence, id, Event::StartFence);
         self.schedule(agent, id, Event::StartAgent);
+        if self.declared.floating.is_some() {
+            self.schedule(0, id, Event::SyncFloating { boot: self.hosts[&id].clock.boot() });
+        }
     }
 
     /// Stops everything on a host, leaving only its disk. It boots again after `boots_after`, if given.
@@ -50,6 +53,7 @@ impl World {
         host.is_on = false;
         host.goes_down = None;
         host.fence = None;
+        host.taps = Taps::default();
         host.installed.clear();
         host.units.clear();
         host.watchdog = HardwareWatchdog::default();

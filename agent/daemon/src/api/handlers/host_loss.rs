@@ -94,7 +94,7 @@ async fn recent_check(handle: &Handle, cache: &SurvivalCache) -> Result<Arc<Chec
     let mut unknowns = handle.read(|state, _| Unknowns::as_of(state)).map_err(|error| to_status(&error))?;
     let mut takeovers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     let is_occupied = |state: &State, node| {
-        state.is_alive(node) && (state.placed_on(node).next().is_some() || state.arrivals().any(|(to, _)| to == node))
+        state.is_alive(node) && (!state.is_empty(node) || state.arrivals().any(|(to, _)| to == node))
     };
     let add = |state: &State, gone, estimate: LossEstimate| {
         losses.extend(survival::harm(state, gone, &estimate));

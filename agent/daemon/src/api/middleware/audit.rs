@@ -229,6 +229,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::ForgetChosenNode { .. }
         | Command::ReportSuspension { .. }
         | Command::StepShutdown { .. }
+        | Command::DecideFloating { .. }
         | Command::DecideScheduling { .. }
         | Command::RunTask(_) => return None,
         #[cfg(feature = "next-level")]

@@ -74,11 +74,13 @@ impl Redaction<'_> {
     }
 
     pub fn explanations(&self, all: &mut [proto::Explained]) {
-        for proto::Explained { instance, verdicts, failover, move_targets, migration, rules, ineligible } in all {
+        for proto::Explained { instance, verdicts, failover, move_targets, migration, rules, ineligible, floating } in
+            all
+        {
             if let Some(instance) = instance {
                 self.instance(instance);
             }
-            self.texts([failover, migration, rules]);
+            self.texts([failover, migration, rules].into_iter().chain(floating));
             self.texts(verdicts.iter_mut().chain(move_targets).map(|verdict| &mut verdict.obstacle));
             for host in ineligible {
                 self.texts([&mut host.reason]);

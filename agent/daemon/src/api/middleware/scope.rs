@@ -143,6 +143,7 @@ impl VmScope {
         }
         status.instances.retain(|instance| self.has_vm(&instance.vm));
         status.rollouts.retain(|rollout| self.has_vm(&rollout.vm));
+        status.services.retain(|service| self.has_vm(&service.vm));
         status.volume_jobs.retain(|job| self.has_job(job));
         // Every other field is left out, so that a new one is hidden until it is listed here.
         let mut filtered = proto::StatusReply {
@@ -150,6 +151,7 @@ impl VmScope {
             nodes: status.nodes,
             instances: status.instances,
             rollouts: status.rollouts,
+            services: status.services,
             volume_jobs: status.volume_jobs,
             shutdown: status.shutdown,
             ..proto::StatusReply::default()

@@ -202,7 +202,7 @@ fn pinned(spec: Option<&VmSpec>) -> String {
     }
 }
 
-fn manual_reason(why: ManualFailoverReason) -> String {
+pub(super) fn manual_reason(why: ManualFailoverReason) -> String {
     match why {
         ManualFailoverReason::Declared => "as declared".to_owned(),
         ManualFailoverReason::LocalState => "because its volumes are on one host".to_owned(),

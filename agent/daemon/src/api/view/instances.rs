@@ -112,6 +112,7 @@ pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto
             verdicts,
             failover,
             move_targets,
+            floating: super::floating::explained(state, &id.vm),
             migration: migrations::explained(state, id),
             rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
             ineligible: reasons.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),

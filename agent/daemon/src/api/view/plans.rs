@@ -9,14 +9,15 @@ use blixard_cluster::server::RaftStatus;
 use blixard_core::command::Command;
 use blixard_core::manifest::LiveMode;
 use blixard_core::predict::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
+use blixard_core::schedule::floating::successor;
 use blixard_core::state::{Health, Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep, down_vms, unknown_line};
 use tonic::Status;
 
-use super::forecast;
 use super::maintenance::shortfall_text;
 use super::unknowns::Unknowns;
+use super::{floating, forecast};
 use crate::api::handlers::downtime::drained_volumes;
 use crate::api::handlers::live_migration;
 use crate::api::handlers::what_if::failure;
@@ -321,6 +322,12 @@ impl Planner<'_> {
             }
         }
         self.check_min_available(&stops);
+        floating::add_to_plan(&mut self.plan, self.state, self.state, |address| {
+            match self.state.holders()[&address].node {
+                holder if holder == node => successor(self.state, address, Some(node)),
+                holder => Some(holder),
+            }
+        });
     }
 
     /// Returns what happens to a departing instance, or `None` if it cannot leave.

@@ -7,6 +7,7 @@ use blixard_core::types::NodeId;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
+use super::floating;
 use super::unknowns::Unknowns;
 
 /// Maximum number of hosts that the notice names.
@@ -32,6 +33,7 @@ pub fn loss(state: &State, node: NodeId, LossEstimate { moved, outages }: &LossE
         ends_quorum: false,
         unknown: Vec::new(),
         outages: shown.collect(),
+        addresses: floating::outages(state, node),
     }
 }
 
@@ -59,9 +61,10 @@ pub fn check(state: &State, voters: &[NodeId], clock: Clock, mut unknowns: Unkno
     with_quorum(state, voters, proto::Survival { losses, unknown: unknowns.lines() })
 }
 
-/// Returns what a status has of the loss of `node`, if it leaves instances down.
+/// Returns what a status has of the loss of `node`, if it leaves instances or floating addresses down.
 pub fn harm(state: &State, node: NodeId, estimate: &LossEstimate) -> Option<proto::Loss> {
-    (!estimate.outages.is_empty()).then(|| proto::Loss { moved: Vec::new(), ..loss(state, node, estimate) })
+    let is_survived = estimate.outages.is_empty() && floating::outages(state, node).is_empty();
+    (!is_survived).then(|| proto::Loss { moved: Vec::new(), ..loss(state, node, estimate) })
 }
 
 pub fn voters(state: &State, raft_status: &RaftStatus) -> Vec<NodeId> {
@@ -82,9 +85,14 @@ pub fn with_quorum(state: &State, voters: &[NodeId], survival: proto::Survival) 
     proto::Survival { losses, unknown }
 }
 
-/// Returns a notice if instances with automatic failover would find no host. A lost quorum has problems of its own.
+/// Returns a notice if something with automatic failover would find no host. A lost quorum has problems of its own.
 pub fn problem(survival: &proto::Survival) -> Option<Problem> {
-    let is_short = |loss: &&proto::Loss| !loss.stranded.is_empty() && !loss.ends_quorum;
+    let is_short = |loss: &&proto::Loss| {
+        !loss.ends_quorum
+            && (!loss.stranded.is_empty() || loss.addresses.iter().any(|one| one.code == floating::NO_HOST))
+    };
+    let has_vms = survival.losses.iter().filter(is_short).any(|loss| !loss.stranded.is_empty());
+    let what = if has_vms { "VMs" } else { "a floating address" };
     let hosts: Vec<_> = survival.losses.iter().filter(is_short).map(|loss| loss.node.as_str()).collect();
     let first = hosts.first()?;
     let named = hosts[..hosts.len().min(MAX_NAMED_HOSTS)].join(" or ");
@@ -96,7 +104,7 @@ pub fn problem(survival: &proto::Survival) -> Option<Problem> {
     Some(Problem::new(
         ProblemCode::FailoverWithoutHost,
         Subject::Cluster,
-        format!("the loss of {named}{more} would leave VMs without a host"),
+        format!("the loss of {named}{more} would leave {what} without a host"),
         format!(
             "see `blixard what-if lose {first}`; add capacity, provide what the other hosts lack, or relax the VMs' requirements"
         ),

@@ -105,7 +105,7 @@ pub(super) fn update(
                 recorded.map(|record| (record.ip, now)).min().or(earlier.map(|known| (known.ip, known.seen_at)));
             let Some((ip, seen_at)) = latest else { continue };
             let is_forged =
-                if is_of_host { directory.host_addresses.contains_key(&ip) } else { policy != Policy::Allow };
+                if is_of_host { directory.protected_addresses().any(|own| own == ip) } else { policy != Policy::Allow };
             if is_forged && seen_at.until(now) < MEMORY {
                 known.push(Attempt {
                     instance: port.unit.instance.clone(),

@@ -63,6 +63,7 @@ pub fn table(directory: &Directory, ports: &[Port<'_>]) -> String {
         return String::new();
     }
     let mut text = [sets(directory, ports, 4), sets(directory, ports, 6), shared_chains()].concat();
+    text += &nft::set("services", "ipv4_addr", directory.services.internal_addresses());
     for port @ Port { tap, index, .. } in ports {
         let rules = match &port.segment {
             Segment::Lan(_) => of_lan(directory, port),
@@ -81,7 +82,7 @@ fn version_of(ip: IpAddr) -> u8 {
 fn sets(directory: &Directory, ports: &[Port<'_>], version: u8) -> String {
     let kind = format!("ipv{version}_addr");
     let is_own_version = |ip: &IpAddr| version_of(*ip) == version;
-    let hosts = directory.host_addresses.keys().copied().filter(is_own_version);
+    let hosts: BTreeSet<_> = directory.protected_addresses().filter(is_own_version).collect();
     // The manifest names a gateway only with the option, but a VM that is one should be reported before that.
     let default_routes = routes::all().into_iter().filter(|route| route.mask.is_unspecified());
     let own_gateways = default_routes.filter_map(|route| route.gateway).map(IpAddr::V4);
@@ -89,7 +90,7 @@ fn sets(directory: &Directory, ports: &[Port<'_>], version: u8) -> String {
     let ranges =
         directory.lan_ranges.iter().chain(ports.iter().flat_map(guarded)).filter(|range| is_own_version(&range.first));
     let mut reserved: BTreeSet<_> = ranges.map(|range| format!("{}-{}", range.first, range.last)).collect();
-    reserved.extend(hosts.clone().chain(gateways).map(|ip| ip.to_string()));
+    reserved.extend(hosts.iter().copied().chain(gateways).map(|ip| ip.to_string()));
     let own = ports
         .iter()
         .flat_map(|port| port.unit.ips().into_iter().filter(is_own_version).map(|ip| format!("{} . {ip}", port.index)));
@@ -153,25 +154,31 @@ fn of_lan(directory: &Directory, port: &Port<'_>) -> String {
 
 /// Returns `None` if the guest has no address in the network.
 ///
-/// Whatever is for the gateway is sent to this host's MAC address, so a migrated guest needs no new ARP entry. QEMU
-/// announces such a guest with RARP (0x8035).
+/// Whatever is for the gateway or a service is sent to this host's MAC address, so a migrated guest needs no new ARP
+/// entry. QEMU announces such a guest with RARP (0x8035).
 fn of_private(directory: &Directory, port: &Port<'_>, name: &NetworkName) -> Option<String> {
     let settings = directory.networks.get(name)?.settings;
     let mac = port.mac.as_ref()?;
     let ip = port.ips.iter().find(|ip| settings.subnet.instances().contains(ip))?;
     let to_host = format!("ether daddr set {} accept", private::host_mac(directory.slot?));
+    // All replicas have the address of their service, so none may announce it or test whether it is unique.
+    let shared = port.unit.service_ip().filter(|shared| settings.subnet.contains((*shared).into()));
+    let hide_shared =
+        shared.map(|shared| format!("arp daddr ip {shared} drop\narp saddr ip {shared} arp saddr ip set {ip}\n"));
     Some(format!(
         "ether saddr != {mac} drop
          ether type 0x8035 accept
          ether type != {{ ip, arp }} drop
          arp saddr ether != {mac} drop
-         {foreign_claims}\
+         {hide_shared}{foreign_claims}\
+         arp daddr ip @services {to_host}
          arp daddr ip {gateway} {to_host}
          ip saddr 0.0.0.0 udp dport 67 {to_host}
-         ip saddr != {ip} drop
+         ip saddr != {ip} {nor_shared} drop
          udp dport 67 {to_host}
          udp dport 68 drop
          tcp flags & syn == syn tcp option maxseg size set {segment_size}
+         ip daddr @services {to_host}
          ip daddr != {first}-{broadcast} ip daddr != 224.0.0.0/3 {to_host}\n",
         foreign_claims = catch(
             Forgery::ForeignAddress,
@@ -179,6 +186,8 @@ fn of_private(directory: &Directory, port: &Port<'_>, name: &NetworkName) -> Opt
             &format!("arp saddr ip != 0.0.0.0 arp saddr ip != {ip}"),
             Policy::Drop
         ),
+        hide_shared = hide_shared.unwrap_or_default(),
+        nor_shared = shared.map(|shared| format!("ip saddr != {shared}")).unwrap_or_default(),
         gateway = settings.subnet.gateway(),
         segment_size = settings.mtu - TCP_OVERHEAD,
         first = settings.subnet.instances().first,

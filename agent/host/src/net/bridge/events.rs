@@ -14,15 +14,19 @@ use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType};
 use crate::run_dir::RunDir;
 
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of `linux/rtnetlink.h`.
-const LINKS_AND_ADDRESSES: u32 = 0x1 | 0x10 | 0x100;
+const LINKS: u32 = 0x1;
+const ADDRESSES: u32 = 0x10 | 0x100;
 /// The bit of `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`.
 const NFTABLES: u32 = 1 << (7 - 1);
-/// Every message about a table or its contents has the table's name.
-const TABLE_NAME: &[u8] = b"blixard\0";
+/// Every message about a table or its contents has the table's name, which starts with this.
+const TABLE_NAME: &[u8] = b"blixard";
 const DATAGRAM_BYTES: usize = 16 << 10;
 
 pub struct Events {
     links: OwnedFd,
+    addresses: OwnedFd,
+    /// The renewal of a lifetime causes an event too, and changes nothing.
+    known_addresses: Vec<if_addrs::Interface>,
     files: OwnedFd,
     /// Absent on a kernel without netfilter, which has no rules to restore.
     rules: Option<OwnedFd>,
@@ -33,7 +37,13 @@ impl Events {
         let files = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         let rules = subscribe(Some(netlink::NETFILTER), NFTABLES)
             .inspect_err(|error| eprintln!("blixard gate: cannot watch for firewall reloads: {error}"));
-        Ok(Self { links: subscribe(None, LINKS_AND_ADDRESSES)?, files, rules: rules.ok() })
+        Ok(Self {
+            links: subscribe(None, LINKS)?,
+            addresses: subscribe(None, ADDRESSES)?,
+            known_addresses: Vec::new(),
+            files,
+            rules: rules.ok(),
+        })
     }
 
     /// Adds the watches, also after one has ended because its folder was deleted.
@@ -50,10 +60,10 @@ impl Events {
     }
 
     /// Waits for a relevant event and drains the queues. Returns whether a table of Blixard may have changed.
-    pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
+    pub fn wait(&mut self, timeout: Duration) -> io::Result<bool> {
         let deadline = Instant::now() + timeout;
         loop {
-            let sources = [&self.links, &self.files].into_iter().chain(&self.rules);
+            let sources = [&self.links, &self.addresses, &self.files].into_iter().chain(&self.rules);
             let mut sources: Vec<_> = sources.map(|source| PollFd::new(source, PollFlags::IN)).collect();
             let left = deadline.saturating_duration_since(Instant::now()).try_into().expect("the timeout is short");
             match poll(&mut sources, Some(&left)) {
@@ -65,7 +75,11 @@ impl Events {
             while rustix::io::read(&self.files, &mut changes).is_ok_and(|bytes| bytes > 0) {
                 has_file_changes = true;
             }
-            let has_link_changes = drain(&self.links, |_| true)?;
+            let mut has_link_changes = drain(&self.links, |_| true)?;
+            if drain(&self.addresses, |_| true)? {
+                let before = std::mem::replace(&mut self.known_addresses, if_addrs::get_if_addrs()?);
+                has_link_changes |= before != self.known_addresses;
+            }
             let has_rule_changes = self.rules.as_ref().map_or(Ok(false), |rules| drain(rules, changes_own_table))?;
             if has_file_changes || has_link_changes || has_rule_changes || Instant::now() >= deadline {
                 return Ok(has_rule_changes);

@@ -150,6 +150,7 @@ fn names(directory: &Directory) -> String {
     for (name, network) in &directory.networks {
         let domain = name.domain();
         text.extend(network.instances.iter().map(|(id, location)| format!("{} {id}.{domain}\n", location.ip)));
+        text.extend(directory.services.internal(name.as_str()).map(|(vm, ip)| format!("{ip} {vm}.{domain}\n")));
     }
     text
 }

@@ -9,7 +9,6 @@ use std::process::Command;
 use blixard_core::network::{Directory, VXLAN_OVERHEAD, VXLAN_PORT};
 use blixard_core::types::{HostSlot, NetworkName, Subnet};
 use blixard_sys::program::run_tool;
-use if_addrs::IfAddr;
 
 use crate::files::names_in;
 use crate::net::tap::SYS_CLASS_NET;
@@ -57,13 +56,16 @@ pub fn wanted(directory: &Directory) -> Vec<Link> {
     }];
     for (name, network) in &directory.networks {
         let subnet = network.settings.subnet;
+        let mut addresses = vec![(subnet.host(slot), subnet.prefix()), (subnet.gateway(), 32)];
+        // As secondary addresses, they are not the source of the host's own connections to them.
+        addresses.extend(directory.services.internal(name.as_str()).map(|(_, ip)| (ip, subnet.prefix())));
         links.push(Link {
             name: name.bridge(),
             kind: "bridge forward_delay 0 mcast_snooping 0".to_owned(),
             mtu: network.settings.mtu,
             mac: Some(host_mac(slot)),
             master: None,
-            addresses: vec![(subnet.host(slot), subnet.prefix()), (subnet.gateway(), 32)],
+            addresses,
         });
         links.push(Link {
             name: vxlan(subnet),
@@ -83,7 +85,7 @@ pub fn conflict(name: &NetworkName, subnet: Subnet, directory: &Directory) -> Op
     if link::index(&bridge).is_some() && !is_own(&bridge) {
         return Some(format!("another program has created a link named {bridge}"));
     }
-    let all = addresses().ok()?;
+    let all = link::addresses().ok()?;
     if all.iter().any(|(link, ip, prefix)| *link == bridge && *prefix == subnet.prefix() && subnet.overlaps(*ip, 32)) {
         return None;
     }
@@ -103,16 +105,6 @@ pub fn route_within(subnet: Subnet) -> Option<String> {
     })
 }
 
-/// Returns each IPv4 address of this host, with its link and its prefix length.
-fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
-    let all = if_addrs::get_if_addrs()?.into_iter();
-    Ok(all
-        .filter_map(
-            |link| if let IfAddr::V4(own) = link.addr { Some((link.name, own.ip, own.prefixlen)) } else { None },
-        )
-        .collect())
-}
-
 pub fn remove_others(wanted: &[Link]) -> io::Result<()> {
     for name in names_in(SYS_CLASS_NET.as_ref())? {
         let may_be_own = name == TUNNEL || name.starts_with("bx");
@@ -124,7 +116,7 @@ pub fn remove_others(wanted: &[Link]) -> io::Result<()> {
 }
 
 pub fn sync(wanted: &[Link]) -> io::Result<()> {
-    let addresses = addresses()?;
+    let addresses = link::addresses()?;
     wanted.iter().try_for_each(|link| link.sync(&addresses))
 }
 
@@ -141,8 +133,12 @@ impl Link {
         if !self.is_configured() {
             _ = writeln!(batch, "link set dev {name} group {GROUP} mtu {mtu} {mac} {master} up");
         }
-        let present: BTreeSet<_> =
+        let mut present: BTreeSet<_> =
             addresses.iter().filter(|(link, ..)| link == name).map(|(_, ip, prefix)| (*ip, *prefix)).collect();
+        if !present.is_empty() && self.addresses.first().is_some_and(|primary| !present.contains(primary)) {
+            _ = writeln!(batch, "address flush dev {name} to 0.0.0.0/0");
+            present.clear();
+        }
         let wanted: BTreeSet<_> = self.addresses.iter().copied().collect();
         for (ip, prefix) in present.difference(&wanted) {
             _ = writeln!(batch, "address delete {ip}/{prefix} dev {name}");

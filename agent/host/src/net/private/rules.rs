@@ -18,12 +18,16 @@ pub fn table(directory: &Directory) -> String {
     let hosts: BTreeSet<_> = directory.host_addresses.keys().copied().chain(peers).filter(IpAddr::is_ipv4).collect();
     let subnets = directory.networks.values().map(|network| network.settings.subnet);
     let mut text = nft::set("hosts", "ipv4_addr", hosts) + &nft::set("subnets", "ipv4_addr; flags interval", subnets);
+    let replicas = directory.services.by_vm.values().flat_map(|service| &service.replicas);
+    text += &nft::set("replicas", "ipv4_addr", replicas.map(|replica| replica.ip).collect::<BTreeSet<_>>());
+    text += &nft::set("services", "ipv4_addr", directory.services.internal_addresses());
     // VXLAN listens on all interfaces, and would follow the default route while the tunnel is down.
     _ = writeln!(
         text,
         "chain prerouting {{
             type filter hook prerouting priority raw;
             iifname {TUNNEL} notrack
+            ip daddr @services meta l4proto != tcp accept
         }}
         chain output {{
             type filter hook output priority raw;
@@ -41,6 +45,7 @@ pub fn table(directory: &Directory) -> String {
             type filter hook forward priority filter;
             iifname {TUNNEL} drop
             oifname {TUNNEL} drop
+            ct status dnat ct reply ip saddr @replicas accept
         }}
         chain postrouting {{
             type nat hook postrouting priority srcnat;

@@ -1,4 +1,4 @@
-"""The client of tests/demo counts a request as lost when both replicas are down, and not when they are only slow."""
+"""The client of the scenarios about updates counts a request as lost when both replicas are down, and not when they are only slow."""
 
 from load import Load
 

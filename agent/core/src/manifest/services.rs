@@ -1,0 +1,198 @@
+//! The declarations of services. They are not part of a VM's spec, so that a change starts no rollout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroU16;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Difference, InvalidField, Manifest, Violation, VmSpec, changed};
+use crate::types::{Failover, InstanceId, VmName};
+
+pub type Services = BTreeMap<VmName, Service>;
+
+/// Drains and host shutdowns wait for it.
+pub const MAX_LEAVE_SECONDS: u16 = 300;
+
+/// The service of one VM. Its fields are documented in docs/reference/formats.md.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Service {
+    /// The network of the replicas' addresses. Without one, they have the addresses of their readiness checks.
+    #[serde(default)]
+    pub network: Option<String>,
+    /// Whether the service has an address in that network, which must then be private.
+    #[serde(default)]
+    pub internal: bool,
+    #[serde(default)]
+    pub publish: Vec<PublishedPort>,
+    #[serde(default = "default_leave_seconds")]
+    pub leave_seconds: u16,
+    /// The declared policy of the floating addresses.
+    #[serde(default)]
+    pub failover: Failover,
+}
+
+const fn default_leave_seconds() -> u16 {
+    2
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct PublishedPort {
+    /// The floating address, or `None` for a port on every host.
+    #[serde(default)]
+    pub address: Option<Ipv4Addr>,
+    pub port: NonZeroU16,
+    pub guest_port: NonZeroU16,
+    #[serde(default)]
+    pub protocol: Protocol,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    #[default]
+    Tcp,
+    Udp,
+}
+
+/// A rule that a service violates. Append new variants at the end: the position is part of the encoding.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum ServiceViolation {
+    #[error("no VM has this name")]
+    UnknownVm,
+    #[error("has no effect; set internal or publish")]
+    NoEffect,
+    #[error(
+        "the VM has no IPv4 address there; name one of its networks, or none if its readiness check has an address"
+    )]
+    NoReplicaAddress,
+    #[error("requires a private network; on a LAN, use publish")]
+    NotPrivate,
+    #[error("a replica of {0} has the same DNS name; rename one of the VMs")]
+    NameTaken(VmName),
+    #[error("must be at most {MAX_LEAVE_SECONDS}")]
+    LeaveSeconds,
+    #[error("{0} already publishes this port")]
+    PortTaken(VmName),
+    #[error("{0} already has this floating address")]
+    AddressTaken(VmName),
+    #[error("{0} belongs to a host, is reserved, or may be assigned to a VM; choose a free address of the hosts' LAN")]
+    UnusableAddress(Ipv4Addr),
+    #[error("the private network has no free address; choose a shorter prefix")]
+    NetworkFull,
+}
+
+impl Service {
+    pub fn floating_addresses(&self) -> BTreeSet<Ipv4Addr> {
+        self.publish.iter().filter_map(|port| port.address).collect()
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        })
+    }
+}
+
+impl fmt::Display for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut parts = Vec::new();
+        parts.extend(self.network.iter().filter(|_| self.internal).map(|name| format!("an address in {name}")));
+        for PublishedPort { address, port, guest_port, protocol } in &self.publish {
+            parts.push(match address {
+                Some(ip) => format!("{ip}:{port}/{protocol} to {guest_port} ({} failover)", self.failover),
+                None => format!("host port {port}/{protocol} to {guest_port}"),
+            });
+        }
+        write!(f, "{}, leaveSeconds {}", parts.join(", "), self.leave_seconds)
+    }
+}
+
+pub(crate) fn differences<'a>(before: &'a Services, after: &'a Services) -> impl Iterator<Item = Difference> {
+    before.keys().chain(after.keys()).collect::<BTreeSet<_>>().into_iter().filter_map(|vm| {
+        let both = changed(before.get(vm).cloned(), after.get(vm).cloned())?;
+        Some(Difference::Service(vm.clone(), Box::new(both)))
+    })
+}
+
+pub(crate) fn invalid(vm: &VmName, field: &str, violation: ServiceViolation) -> InvalidField {
+    InvalidField::new(format!("services.{vm}{field}"), Violation::Service(violation))
+}
+
+pub(super) fn validate(manifest: &Manifest) -> Result<(), InvalidField> {
+    let mut ports = BTreeMap::new();
+    let mut addresses = BTreeMap::new();
+    for (vm, service) in &manifest.services {
+        validate_settings(manifest, vm, service)?;
+        for (index, published) in service.publish.iter().enumerate() {
+            let wrong = |violation| Err(invalid(vm, &format!(".publish[{index}]"), violation));
+            if let Some(ip) = published.address {
+                if !may_float(manifest, ip) {
+                    return wrong(ServiceViolation::UnusableAddress(ip));
+                }
+                if let Some(other) = addresses.insert(ip, vm).filter(|other| *other != vm) {
+                    return wrong(ServiceViolation::AddressTaken(other.clone()));
+                }
+            }
+            if let Some(other) = ports.insert((published.address, published.protocol, published.port), vm) {
+                return wrong(ServiceViolation::PortTaken(other.clone()));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn validate_settings(manifest: &Manifest, vm: &VmName, service: &Service) -> Result<(), InvalidField> {
+    let wrong = |field, violation| Err(invalid(vm, field, violation));
+    let Some(spec) = manifest.vms.get(vm) else { return wrong("", ServiceViolation::UnknownVm) };
+    let network = service.network.as_ref();
+    if !service.internal && service.publish.is_empty() {
+        return wrong("", ServiceViolation::NoEffect);
+    }
+    if !has_replica_addresses(manifest, spec, network) {
+        return wrong(".network", ServiceViolation::NoReplicaAddress);
+    }
+    if service.internal && network.is_none_or(|name| !manifest.private_networks.contains_key(name.as_str())) {
+        return wrong(".internal", ServiceViolation::NotPrivate);
+    }
+    if service.internal
+        && let Ok(id) = vm.as_str().parse::<InstanceId>()
+        && manifest.vms.get(&id.vm).is_some_and(|other| usize::from(id.replica) < other.runners.len())
+    {
+        return wrong(".internal", ServiceViolation::NameTaken(id.vm));
+    }
+    if service.leave_seconds > MAX_LEAVE_SECONDS {
+        return wrong(".leaveSeconds", ServiceViolation::LeaveSeconds);
+    }
+    Ok(())
+}
+
+fn has_replica_addresses(manifest: &Manifest, spec: &VmSpec, network: Option<&String>) -> bool {
+    match network {
+        Some(name) => spec.addresses.contains(name) && manifest.ranges(name).any(|range| range.first.is_ipv4()),
+        None => spec.ready.as_ref().and_then(|check| check.ip).is_some_and(|ip| ip.is_ipv4()),
+    }
+}
+
+fn may_float(manifest: &Manifest, ip: Ipv4Addr) -> bool {
+    let is_unicast = (1..224).contains(&ip.octets()[0]) && !ip.is_loopback() && !ip.is_link_local();
+    let ip = IpAddr::V4(ip);
+    let mut ranges = manifest.networks.values().flatten();
+    let mut checks = manifest.vms.values().filter_map(|spec| Some((spec.ready.as_ref()?, spec.runners.len())));
+    is_unicast
+        && !ranges.any(|range| range.contains(&ip) || range.is_network(&ip) || range.is_broadcast(&ip))
+        && !manifest.private_networks.values().any(|network| network.subnet.contains(ip))
+        && !checks.any(|(check, replicas)| is_of_replica(check.ip, replicas, ip))
+}
+
+/// Returns whether `ip` is among the consecutive addresses that begin with `first`.
+fn is_of_replica(first: Option<IpAddr>, replicas: usize, ip: IpAddr) -> bool {
+    matches!((first, ip), (Some(IpAddr::V4(first)), IpAddr::V4(ip))
+        if (ip.to_bits().wrapping_sub(first.to_bits()) as usize) < replicas)
+}

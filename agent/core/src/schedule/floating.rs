@@ -1,0 +1,88 @@
+//! Chooses the holders of floating addresses. A move ends the connections of an address, so it stays where it works.
+
+use std::net::Ipv4Addr;
+
+use crate::command::Command;
+use crate::manifest::Service;
+use crate::service::floating::{Decision, Holder};
+use crate::state::State;
+use crate::types::{Availability, Failover, NodeId};
+
+/// Why a host cannot hold a floating address.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Unfit {
+    Unreachable,
+    Draining,
+    /// Its tap service has reported nothing.
+    Unreported,
+    /// It is not on the address's LAN, or cannot forward to the replicas.
+    NotAttached,
+    NoLease,
+    TunnelBroken,
+}
+
+pub(super) fn decide(state: &State) -> Vec<Command> {
+    let mut decisions = Vec::new();
+    for (&address, holder) in
+        state.holders().iter().filter(|(address, holder)| should_release(state, **address, holder))
+    {
+        decisions.push(Command::DecideFloating { address, decision: Decision::Release(holder.attempt) });
+    }
+    for service in state.services().values() {
+        let free = service.floating_addresses().into_iter().filter(|address| !state.holders().contains_key(address));
+        for address in free.filter(|address| observed_holder(state, *address).is_none()) {
+            let decision = successor(state, address, None).map(|node| Decision::Assign(node, failover(state, service)));
+            decisions.extend(decision.map(|decision| Command::DecideFloating { address, decision }));
+        }
+    }
+    decisions
+}
+
+fn should_release(state: &State, address: Ipv4Addr, holder: &Holder) -> bool {
+    if holder.is_releasing || !state.is_alive(holder.node) {
+        return false;
+    }
+    let Some((_, service)) = state.floating_service(address) else { return true };
+    let has_lost_lease = holder.lease.is_some_and(|lease| lease.epoch != state.nodes()[&holder.node].lease.epoch);
+    let is_misplaced =
+        holder.failover() != failover(state, service) || unfit(state, holder.node, address, service).is_some();
+    state.is_evacuating(holder.node) || has_lost_lease || (is_misplaced && successor(state, address, None).is_some())
+}
+
+fn failover(state: &State, service: &Service) -> Failover {
+    if state.manual_floating_reason(service).is_some() { Failover::Manual } else { Failover::Automatic }
+}
+
+/// Returns a reachable host that reports having the address. After a restore, that need not be the recorded holder.
+pub fn observed_holder(state: &State, address: Ipv4Addr) -> Option<NodeId> {
+    state.alive_nodes().find(|node| state.service_report(*node).is_some_and(|report| report.held.contains(&address)))
+}
+
+/// Returns the best holder other than `excluded`. A cordoned host is the last resort.
+pub fn successor(state: &State, address: Ipv4Addr, excluded: Option<NodeId>) -> Option<NodeId> {
+    let (_, service) = state.floating_service(address)?;
+    let eligible =
+        state.alive_nodes().filter(|node| Some(*node) != excluded && unfit(state, *node, address, service).is_none());
+    eligible.min_by_key(|node| {
+        let is_cordoned = state.nodes()[node].availability != Availability::Active;
+        let will_reboot = state.rolling_reboot().is_some_and(|reboots| reboots.pending.contains(node));
+        (is_cordoned, will_reboot, state.floating_on(*node).count())
+    })
+}
+
+pub fn unfit(state: &State, node: NodeId, address: Ipv4Addr, service: &Service) -> Option<Unfit> {
+    let report = state.service_report(node);
+    if !state.is_alive(node) {
+        Some(Unfit::Unreachable)
+    } else if state.is_evacuating(node) {
+        Some(Unfit::Draining)
+    } else if report.is_none() {
+        Some(Unfit::Unreported)
+    } else if report.is_some_and(|report| !report.attached.contains(&address)) {
+        Some(Unfit::NotAttached)
+    } else if failover(state, service) == Failover::Automatic && state.nodes()[&node].lease.arming().is_none() {
+        Some(Unfit::NoLease)
+    } else {
+        (state.is_private(service) && state.cut_off_from(node).is_some()).then_some(Unfit::TunnelBroken)
+    }
+}

@@ -1,0 +1,165 @@
+//! The internal addresses of services, their ready replicas, and those that have left.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use super::{Health, Instance, Placement, State};
+use crate::manifest::services::{ServiceViolation, invalid};
+use crate::manifest::{InvalidField, Manifest, Service, Services};
+use crate::network::PathFault;
+use crate::refusal::Refusal;
+use crate::service::{Backends, Departure, Replica, ServiceDirectory, ServiceReport, StopDelay};
+use crate::types::{InstanceId, NodeId, VmName};
+use crate::unit::VmUnit;
+
+impl State {
+    pub fn services(&self) -> &Services {
+        const NONE: &Services = &Services::new();
+        self.manifest_outline().map_or(NONE, |manifest| &manifest.services)
+    }
+
+    pub fn service_report(&self, node: NodeId) -> Option<&ServiceReport> {
+        self.node_info(node)?.services.as_deref()
+    }
+
+    pub fn service_address(&self, vm: &VmName) -> Option<Ipv4Addr> {
+        self.cluster.as_ref()?.service_addresses.get(vm).copied()
+    }
+
+    /// Returns the internal addresses, including former ones that a guest still has.
+    pub(super) fn taken_service_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let current = self.cluster.iter().flat_map(|cluster| cluster.service_addresses.values().copied());
+        let placements = self.instances.values().filter_map(|instance| instance.placement.as_ref());
+        current.chain(placements.filter_map(|placement| placement.unit.service_ip())).map(IpAddr::V4)
+    }
+
+    /// Returns the internal addresses after `manifest`. New ones are the highest free, away from those of instances.
+    ///
+    /// # Errors
+    /// A network is full, or a new floating address belongs to a host or an instance.
+    pub(crate) fn service_addresses_for(&self, manifest: &Manifest) -> Result<BTreeMap<VmName, Ipv4Addr>, Refusal> {
+        let mut addresses = BTreeMap::new();
+        if manifest.services.is_empty() {
+            return Ok(addresses);
+        }
+        let assigned = self.instances.values().flat_map(Instance::addresses).flat_map(|assigned| &assigned.ips);
+        let mut taken: BTreeSet<_> = assigned.copied().chain(self.taken_service_addresses()).collect();
+        taken.extend(self.reserved_addresses().hosts.keys());
+        for (vm, service) in &manifest.services {
+            let mut new = service.floating_addresses().into_iter().filter(|ip| self.floating_service(*ip).is_none());
+            if let Some(ip) = new.find(|ip| taken.contains(&IpAddr::V4(*ip))) {
+                return Err(refusal(vm, ".publish", ServiceViolation::UnusableAddress(ip)));
+            }
+            let network = service.network.as_deref().filter(|_| service.internal);
+            let Some(range) = network.and_then(|name| manifest.ranges(name).next()) else { continue };
+            // After a rollback, guests may still have the former address.
+            let booted =
+                self.instances_of(vm).filter_map(|(_, instance)| instance.placement.as_ref()?.unit.service_ip());
+            let known = self.service_address(vm).into_iter().chain(booted).find(|ip| range.contains(&(*ip).into()));
+            let free = || (ipv4(range.first)?..=ipv4(range.last)?).rfind(|ip| !taken.contains(&IpAddr::V4(*ip)));
+            let ip = known.or_else(free).ok_or_else(|| refusal(vm, ".internal", ServiceViolation::NetworkFull))?;
+            taken.insert(ip.into());
+            addresses.insert(vm.clone(), ip);
+        }
+        Ok(addresses)
+    }
+
+    pub(super) fn set_service_addresses(&mut self, addresses: BTreeMap<VmName, Ipv4Addr>) {
+        let cluster = self.cluster.as_mut().expect("this command is applied only after the bootstrap");
+        self.dirty.cluster |= cluster.service_addresses != addresses;
+        cluster.service_addresses = addresses;
+    }
+
+    /// Returns the internal address that the guest of a new placement has. One that keeps running gets no other.
+    pub(super) fn service_address_of_guest(&self, unit: &VmUnit) -> Option<Ipv4Addr> {
+        match self.placement(&unit.instance).filter(|before| before.unit.runner == unit.runner) {
+            Some(before) => before.unit.service_ip(),
+            None => self.service_address(&unit.instance.vm),
+        }
+    }
+
+    pub fn is_private(&self, service: &Service) -> bool {
+        service.network.as_deref().is_some_and(|name| self.private_networks().contains_key(name))
+    }
+
+    /// Returns the replicas of a service, as a host that has no tunnel to the hosts in `blocked` can use them.
+    pub fn backends(&self, vm: &VmName, service: &Service, blocked: &BTreeSet<NodeId>) -> Backends {
+        let address = self.service_address(vm);
+        let is_private = self.is_private(service);
+        let replicas = self.instances_of(vm).filter_map(|(id, instance)| {
+            let placement = instance.placement.as_ref()?;
+            Some(Replica {
+                number: id.replica,
+                ip: self.replica_address(service, instance, placement)?,
+                is_ready: matches!(self.health(id), Some(Health::Ready | Health::Reconfiguring))
+                    && !(is_private && blocked.contains(&placement.node)),
+                has_address: address.is_some() && placement.unit.service_ip() == address,
+            })
+        });
+        Backends {
+            settings: service.clone(),
+            is_private,
+            address,
+            declared: self.replicas(vm),
+            replicas: replicas.collect(),
+        }
+    }
+
+    fn replica_address(&self, service: &Service, instance: &Instance, placement: &Placement) -> Option<Ipv4Addr> {
+        let Some(network) = &service.network else { return ipv4(placement.unit.ready.as_ref()?.ip?) };
+        let assigned =
+            instance.addresses().iter().find(|one| one.network == *network && !self.is_outside_subnet(one))?;
+        assigned.ips.iter().copied().find_map(ipv4)
+    }
+
+    /// Returns the replicas that have left their services, with their hosts.
+    pub(super) fn departures(&self) -> impl Iterator<Item = (NodeId, Departure)> {
+        self.services().keys().flat_map(|vm| self.instances_of(vm)).filter_map(|(id, instance)| {
+            let placement = instance.placement.as_ref()?;
+            let is_stop = placement.stopping;
+            let is_update = placement.health() == Health::Starting && !placement.replaced_runners.is_empty();
+            let generation = placement.unit.generation;
+            (is_stop || is_update).then(|| (placement.node, Departure { instance: id.clone(), generation, is_stop }))
+        })
+    }
+
+    pub fn stop_delays(&self, node: NodeId) -> BTreeMap<InstanceId, StopDelay> {
+        if let Some(received) = &self.received_directory {
+            return received.services.stop_delays.clone();
+        }
+        let delays = self.departures().filter(|(host, _)| *host == node).map(|(_, departure)| {
+            let mut reports = self.alive_nodes().filter_map(|other| self.service_report(other));
+            let is_confirmed = reports.all(|report| report.departed.contains(&departure));
+            let leave_seconds = self.services()[&departure.instance.vm].leave_seconds;
+            (departure.instance, StopDelay { is_confirmed, leave_seconds })
+        });
+        delays.collect()
+    }
+
+    pub(super) fn service_directory(&self, node: NodeId) -> ServiceDirectory {
+        if self.services().is_empty() && self.holders().is_empty() {
+            return ServiceDirectory::default();
+        }
+        let faults = self.tunnel(node).into_iter().flat_map(|tunnel| &tunnel.faults);
+        let blocked = faults.filter(|(_, fault)| **fault == PathFault::Blocked).map(|(peer, _)| *peer).collect();
+        ServiceDirectory {
+            by_vm: self.services().iter().map(|(vm, one)| (vm.clone(), self.backends(vm, one, &blocked))).collect(),
+            departures: self.departures().map(|(_, departure)| departure).collect(),
+            stop_delays: self.stop_delays(node),
+            holdings: self.floating_on(node).collect(),
+            epoch: self.nodes.get(&node).map(|member| member.lease.epoch).unwrap_or_default(),
+        }
+    }
+}
+
+fn refusal(vm: &VmName, field: &str, violation: ServiceViolation) -> Refusal {
+    let InvalidField { path, reason } = invalid(vm, field, violation);
+    Refusal::InvalidManifest { path, reason }
+}
+
+const fn ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
+    if let IpAddr::V4(ip) = ip { Some(ip) } else { None }
+}
+
+#[cfg(test)]
+mod tests;

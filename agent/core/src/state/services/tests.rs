@@ -1,0 +1,179 @@
+use serde_json::{Value, json};
+
+use super::*;
+use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply};
+use crate::lease::failover_wait;
+use crate::manifest::VmSpec;
+use crate::predict::forecast::{Drain, Forecast, drain_plan};
+use crate::state::tests::{Fixture, assert_refused, id, manifest, node_info, register, vm};
+use crate::state::{Assignment, InitialNode};
+use crate::types::{Availability, LeaseTerms};
+
+const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
+const INTERNAL: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 190);
+
+fn service() -> Value {
+    json!({ "network": "back", "internal": true, "publish": [{ "address": FLOATING, "port": 80, "guestPort": 80 }] })
+}
+
+fn offer(fixture: &mut Fixture, web: VmSpec, services: Value) -> Reply {
+    let mut manifest = manifest(&[]);
+    for (name, spec) in [("web", web), ("api", vm("api", 1))] {
+        manifest.vms.insert(name.parse().unwrap(), VmSpec { addresses: vec!["back".to_owned()], ..spec });
+    }
+    manifest.private_networks = serde_json::from_value(json!({ "back": { "subnet": "10.80.0.0/24" } })).unwrap();
+    manifest.services = serde_json::from_value(services).unwrap();
+    let reply = fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) });
+    fixture.settle();
+    reply
+}
+
+fn report(fixture: &mut Fixture, node: u64, report: ServiceReport) {
+    let services = Some(Box::new(ServiceReport { attached: [FLOATING].into(), ..report }));
+    fixture.propose(register(node, NodeInfo { services, ..node_info() }));
+    fixture.settle();
+}
+
+/// Returns three hosts, of which the first is the holder.
+fn running(services: Value) -> Fixture {
+    let mut fixture = Fixture::of_nodes(3);
+    offer(&mut fixture, vm("web", 3), services);
+    (1..=3).for_each(|node| report(&mut fixture, node, ServiceReport::default()));
+    fixture.run();
+    fixture
+}
+
+/// Returns what a node would know as a worker.
+fn assigned(fixture: &Fixture, node: u64) -> State {
+    Assignment::decode(&fixture.state.assignment(NodeId(node), fixture.index).encode(), 0).unwrap().state().unwrap()
+}
+
+fn directory(fixture: &Fixture) -> ServiceDirectory {
+    assigned(fixture, 1).network_directory(NodeId(1)).services
+}
+
+fn ready(fixture: &Fixture) -> Vec<u16> {
+    directory(fixture).by_vm[&id("web-0").vm].ready().map(|replica| replica.number).collect()
+}
+
+fn holder(fixture: &Fixture) -> Option<u64> {
+    fixture.state.holders().get(&FLOATING).map(|holder| holder.node.0)
+}
+
+fn set_availability(fixture: &mut Fixture, availability: Availability) {
+    fixture.propose(Command::SetAvailability { node: NodeId(1), availability, abandon_volumes: false });
+    fixture.settle();
+}
+
+#[test]
+fn a_replica_leaves_when_it_is_unready_or_its_host_is_unreachable() {
+    let mut fixture = running(json!({ "web": service() }));
+    assert_eq!(ready(&fixture), [0, 1, 2]);
+    fixture.report("web-1", InstancePhase::Unready);
+    fixture.decide(Command::SetNodeAlive { node: NodeId(fixture.node_of("web-2").unwrap()), alive: false });
+    assert_eq!(ready(&fixture), [0]);
+}
+
+#[test]
+fn an_update_and_a_scale_down_wait_for_all_reachable_hosts() {
+    for changed in [vm("next", 3), vm("web", 2)] {
+        let mut fixture = running(json!({ "web": service() }));
+        offer(&mut fixture, changed, json!({ "web": service() }));
+        let departed = directory(&fixture).departures;
+        let leaving = departed.first().unwrap().instance.clone();
+        assert!(!ready(&fixture).contains(&leaving.replica));
+        let host = fixture.state.placement(&leaving).unwrap().node;
+        let late = host.0 % 3 + 1;
+        for node in (1..=3).filter(|node| *node != late) {
+            report(&mut fixture, node, ServiceReport { departed: departed.clone(), ..ServiceReport::default() });
+        }
+        assert!(!assigned(&fixture, host.0).stop_delays(host)[&leaving].is_confirmed);
+        fixture.decide(Command::SetNodeAlive { node: NodeId(late), alive: false });
+        assert!(assigned(&fixture, host.0).stop_delays(host)[&leaving].is_confirmed);
+    }
+}
+
+#[test]
+fn only_a_guest_that_boots_gets_the_address() {
+    let mut fixture = running(json!({}));
+    offer(&mut fixture, VmSpec { vcpus: 2, ..vm("web", 3) }, json!({ "web": service() }));
+    let unit = fixture.placement("web-0").unwrap().unit;
+    assert_eq!((unit.cpus, unit.service_ip(), ready(&fixture).len()), (2, None, 3));
+    fixture.propose(Command::Restart { instance: id("web-0"), force: true });
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.settle();
+    let restarted = fixture.placement("web-0").unwrap().unit;
+    assert_eq!((restarted.ips(), restarted.service_ip()), (unit.ips(), Some(INTERNAL)));
+}
+
+#[test]
+fn an_address_that_a_guest_still_has_goes_to_no_other_service() {
+    let mut fixture = running(json!({ "web": service() }));
+    let internal = json!({ "network": "back", "internal": true });
+    for services in [json!({}), json!({ "api": internal }), json!({ "api": internal, "web": internal })] {
+        offer(&mut fixture, vm("web", 3), services);
+    }
+    assert_eq!(directory(&fixture).internal_addresses().collect::<Vec<_>>(), [[10, 80, 0, 189].into(), INTERNAL]);
+}
+
+#[test]
+fn conflicting_and_useless_services_are_refused() {
+    let mut fixture = Fixture::of_nodes(1);
+    let addresses = [[192, 0, 2, 1].into()].into();
+    fixture.propose(register(1, NodeInfo { addresses, ..node_info() }));
+    let at = |address: Option<&str>| json!({ "network": "back", "publish": [{ "address": address, "port": 81, "guestPort": 80 }] });
+    for (services, expected) in [
+        (json!({ "typo": service() }), "no VM has this name"),
+        (json!({ "web": { "network": "back" } }), "has no effect"),
+        (json!({ "web": { "internal": true } }), "has no IPv4 address"),
+        (json!({ "web": { "network": "back", "internal": true, "leaveSeconds": 301 } }), "at most 300"),
+        (json!({ "api": at(None), "web": at(None) }), "api already publishes this port"),
+        (json!({ "api": at(Some("192.0.2.80")), "web": service() }), "api already has this floating address"),
+        (json!({ "web": at(Some("10.80.0.7")) }), "choose a free address"),
+        (json!({ "web": at(Some("0.0.0.0")) }), "choose a free address"),
+        (json!({ "web": at(Some("192.0.2.1")) }), "belongs to a host"),
+    ] {
+        assert_refused(&offer(&mut fixture, vm("web", 1), services), &[expected]);
+    }
+}
+
+#[test]
+fn a_drain_moves_the_floating_address_only_after_its_release() {
+    let mut fixture = running(json!({ "web": service() }));
+    let start = Forecast::new(fixture.state.clone(), fixture.index, fixture.later());
+    let predicted = drain_plan(&start, &Drain::of(NodeId(1))).unwrap().future;
+    set_availability(&mut fixture, Availability::Draining);
+    assert_eq!(assigned(&fixture, 1).workload_count(NodeId(1)), fixture.state.placed_on(NodeId(1)).count() + 1);
+    set_availability(&mut fixture, Availability::Cordoned);
+    let releasing = directory(&fixture).holdings[&FLOATING];
+    assert!(releasing.is_releasing);
+    let released = ServiceReport { released: [releasing.attempt].into(), ..ServiceReport::default() };
+    report(&mut fixture, 3, released.clone());
+    assert_eq!(holder(&fixture), Some(1));
+    report(&mut fixture, 1, released);
+    assert_eq!((holder(&fixture), predicted.state().holders()[&FLOATING].node), (Some(2), NodeId(2)));
+}
+
+#[test]
+fn an_epoch_with_a_shorter_lease_waits_for_the_old_lifetime() {
+    let mut fixture = running(json!({ "web": service() }));
+    fixture.arm(1);
+    let waits = [1, 2].map(|node| failover_wait(&fixture.state, NodeId(node), LeaseTerms::FAST));
+    assert_eq!(waits, [LeaseTerms::DEFAULT.wait(), LeaseTerms::FAST.wait()]);
+}
+
+#[test]
+fn after_a_recovery_an_address_is_assigned_once_no_host_has_it() {
+    let mut manual = service();
+    manual["failover"] = "manual".into();
+    let mut fixture = running(json!({ "web": manual }));
+    fixture.begin_epoch(InitialNode::Survivor(NodeId(2))).unwrap();
+    report(&mut fixture, 2, ServiceReport { held: [FLOATING].into(), ..ServiceReport::default() });
+    for node in [1, 3].map(NodeId) {
+        fixture.propose(Command::RemoveNode { node, dead: true, abandon_volumes: false });
+    }
+    fixture.settle();
+    assert_eq!(holder(&fixture), None);
+    report(&mut fixture, 2, ServiceReport::default());
+    assert_eq!(holder(&fixture), Some(2));
+}

@@ -1,0 +1,145 @@
+//! Where floating addresses are, why one is down, and what the loss or the drain of a host does to them.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use blixard_core::lease::{failover_wait, is_frozen_without};
+use blixard_core::schedule::floating::{Unfit, observed_holder, successor, unfit};
+use blixard_core::state::{FailoverState, State};
+use blixard_core::types::{Failover, NodeId, VmName};
+use blixard_proto::api::{AddressOutage, OperationPlan, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+
+use super::failover::manual_reason;
+
+/// The code of an address with automatic failover that has no other host.
+pub const NO_HOST: &str = "no-eligible-host";
+
+pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem> {
+    let observed = observed_holder(state, address);
+    let journal = |host| format!("if this persists, see `journalctl -u blixard-taps -u blixard-fence` on {host}");
+    let (cause, hint) = match (state.holders().get(&address), observed) {
+        (Some(holder), _) if !state.is_alive(holder.node) => {
+            let host = state.name_of(holder.node);
+            let hint = match (holder.failover(), state.failover_state()) {
+                (Failover::Manual, _) => format!("if {host} is powered off, run `blixard node confirm-dead {host}`"),
+                (_, FailoverState::Frozen { .. }) => "it moves once failover is no longer frozen".to_owned(),
+                _ => format!("wait: it moves once the lease of {host} has expired"),
+            };
+            (format!("is on {host}, which is unreachable"), hint)
+        }
+        (Some(holder), _) if holder.is_releasing => {
+            let host = state.name_of(holder.node);
+            (format!("waits for {host} to release it"), journal(host))
+        }
+        (Some(holder), Some(node)) if node == holder.node => match unfit(state, node, address, &state.services()[vm]) {
+            Some(Unfit::NotAttached) => without_host(state, vm, address),
+            _ => return None,
+        },
+        (_, Some(node)) => (format!("is still on {}", state.name_of(node)), journal(state.name_of(node))),
+        (Some(holder), None) => {
+            (format!("is missing on {}", state.name_of(holder.node)), journal(state.name_of(holder.node)))
+        }
+        (None, None) if successor(state, address, None).is_some() => {
+            ("has no host yet".to_owned(), "wait; it gets none while hosts are absent or shutting down".to_owned())
+        }
+        (None, None) => without_host(state, vm, address),
+    };
+    let message = format!("the floating address {address} of {vm} {cause}");
+    let problem = Problem::new(ProblemCode::FloatingAddressDown, Subject::Vm(vm.as_str()), message, hint);
+    Some(Problem { resource: address.to_string(), ..problem })
+}
+
+/// Returns the cause and the hint for an address that no host can hold.
+fn without_host(state: &State, vm: &VmName, address: Ipv4Addr) -> (String, String) {
+    let mut hosts = BTreeMap::<_, Vec<_>>::new();
+    for node in state.nodes().keys().copied() {
+        if let Some(reason) = unfit(state, node, address, &state.services()[vm]) {
+            hosts.entry(reason).or_default().push(node);
+        }
+    }
+    let reasons: Vec<_> =
+        hosts.iter().map(|(why, nodes)| format!("{}: {}", state.names_of(nodes), text(*why))).collect();
+    let hint = "it needs a host that is not drained, has a connected link with another address of its subnet, and forwards \
+                to the replicas";
+    (format!("has no eligible host: {}", reasons.join(" · ")), hint.to_owned())
+}
+
+const fn text(unfit: Unfit) -> &'static str {
+    match unfit {
+        Unfit::Unreachable => "unreachable",
+        Unfit::Draining => "drained",
+        Unfit::Unreported => "no report from the tap service",
+        Unfit::NotAttached => "not a free address of a connected subnet, or no forwarding",
+        Unfit::NoLease => "no lease",
+        Unfit::TunnelBroken => "the tunnel does not work",
+    }
+}
+
+/// Returns a line with the failover mode of each floating address of a VM.
+pub fn explained(state: &State, vm: &VmName) -> Vec<String> {
+    let Some(service) = state.services().get(vm) else { return Vec::new() };
+    let because = state.manual_floating_reason(service).map(|why| format!(", {}", manual_reason(why)));
+    let lines = service.floating_addresses().into_iter().map(|address| {
+        let Some(holder) = state.holders().get(&address) else {
+            return format!("floating address {address} has no host; see `blixard status`");
+        };
+        let host = state.name_of(holder.node);
+        let mode = match holder.lease {
+            Some(lease) => format!(
+                "automatic failover: if {host} is unreachable for {} s, it releases the address, which moves after {} s",
+                lease.terms.lease().as_secs_f64(),
+                failover_wait(state, holder.node, lease.terms).as_secs_f64()
+            ),
+            None => format!(
+                "manual failover{}: if {host} is lost, the address moves after `blixard node confirm-dead {host}`",
+                because.as_deref().unwrap_or_default()
+            ),
+        };
+        format!("floating address {address} on {host} has {mode}")
+    });
+    lines.collect()
+}
+
+/// Returns the addresses that would stay down without `node`.
+pub fn outages(state: &State, node: NodeId) -> Vec<AddressOutage> {
+    let outages = state.floating_on(node).filter_map(|(address, holder)| {
+        let (vm, _) = state.floating_service(address)?;
+        let (code, cause) = if holder.failover() == Failover::Manual {
+            ("manual-failover", "has manual failover")
+        } else if is_frozen_without(state, |other| other == node) {
+            ("failover-frozen", "waits, because failover would be frozen")
+        } else if successor(state, address, Some(node)).is_none() {
+            (NO_HOST, "has no other host")
+        } else {
+            return None;
+        };
+        let cause = format!("the floating address {address} of {vm} {cause}");
+        Some(AddressOutage { address: address.to_string(), code: code.to_owned(), cause })
+    });
+    outages.collect()
+}
+
+/// Adds the addresses that change their host to `plan`. `next` returns the holder of an address afterwards.
+pub fn add_to_plan(plan: &mut OperationPlan, before: &State, after: &State, next: impl Fn(Ipv4Addr) -> Option<NodeId>) {
+    for (&address, holder) in before.holders() {
+        let Some((vm, _)) = after.floating_service(address) else { continue };
+        let subject = format!("the floating address {address} of {vm}");
+        match next(address) {
+            Some(node) if node == holder.node => {}
+            Some(node) => plan.notes.push(format!(
+                "{subject} moves from {} to {}, which ends its open connections",
+                before.name_of(holder.node),
+                after.name_of(node)
+            )),
+            None => {
+                plan.warnings
+                    .push(format!("{subject} is down, and no other host takes it; see `blixard explain {vm}`"));
+                plan.destructive = true;
+                if let Err(position) = plan.down_vms.binary_search(&vm.to_string()) {
+                    plan.down_vms.insert(position, vm.to_string());
+                }
+            }
+        }
+    }
+}

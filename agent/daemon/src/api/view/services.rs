@@ -1,0 +1,65 @@
+//! The addresses and the ready replicas of services, and their problems.
+
+use std::collections::BTreeSet;
+
+use blixard_core::manifest::PublishedPort;
+use blixard_core::service::Backends;
+use blixard_core::state::{Rollout, State};
+use blixard_core::types::VmName;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+
+use super::{count, floating};
+
+pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
+    let mut services = Vec::new();
+    let mut problems = Vec::new();
+    for (vm, service) in state.services() {
+        let backends = state.backends(vm, service, &BTreeSet::new());
+        let network = service.network.as_deref().and_then(|name| state.private_networks().get_key_value(name));
+        let domain = network.filter(|_| service.internal).map(|(name, _)| name.domain());
+        services.push(proto::Service {
+            vm: vm.to_string(),
+            address: backends.address.map(|ip| ip.to_string()).unwrap_or_default(),
+            dns_name: domain.map(|domain| format!("{vm}.{domain}")).unwrap_or_default(),
+            ports: service.publish.iter().map(|port| published(state, *port)).collect(),
+            ready: backends.ready().map(|replica| format!("{vm}-{}", replica.number)).collect(),
+            replicas: count(backends.declared),
+        });
+        problems.extend(problem(state, vm, &backends));
+        problems.extend(service.floating_addresses().into_iter().filter_map(|ip| floating::problem(state, vm, ip)));
+    }
+    (services, problems)
+}
+
+fn published(state: &State, port: PublishedPort) -> proto::PublishedPort {
+    let holder = port.address.and_then(|ip| state.holders().get(&ip));
+    proto::PublishedPort {
+        address: port.address.map(|ip| ip.to_string()).unwrap_or_default(),
+        port: port.port.get().into(),
+        guest_port: port.guest_port.get().into(),
+        protocol: port.protocol.to_string(),
+        holder: holder.map(|holder| state.name_of(holder.node)).unwrap_or_default(),
+    }
+}
+
+fn problem(state: &State, vm: &VmName, backends: &Backends) -> Option<Problem> {
+    let subject = Subject::Vm(vm.as_str());
+    if backends.ready().next().is_none() {
+        let message = format!("the service {vm} has no ready replica, so it refuses connections");
+        let hint = match state.desired_replicas(vm) {
+            0 => format!("run `blixard vm start {vm}`, or remove the service"),
+            _ => format!("see `blixard explain {vm}`"),
+        };
+        return Some(Problem::new(ProblemCode::ServiceUnavailable, subject, message, hint));
+    }
+    let address = backends.address?;
+    let id = format!("{vm}-{}", backends.ready().find(|replica| !replica.has_address)?.number);
+    let is_updating = state.rollout(vm).is_some_and(Rollout::is_changing_replicas);
+    let is_served = backends.ready().any(|replica| replica.has_address);
+    let code = if is_served { ProblemCode::ServiceDegraded } else { ProblemCode::ServiceUnavailable };
+    let message =
+        format!("{id} has booted without the address {address} of its service, so other VMs cannot use it there");
+    let hint = if is_updating { "wait for its update".to_owned() } else { format!("run `blixard vm restart {id}`") };
+    (!(is_updating && is_served)).then(|| Problem::new(code, subject, message, hint))
+}

@@ -1,0 +1,121 @@
+//! Sets up this host's part of the services. [`blixard_core::service`] has the invariants.
+//!
+//! ```text
+//!   a guest's TCP to an internal address ── direct: unchanged, to a replica that has this address too ──▶ replica
+//!   all else ───────────────────────────── nat: from this host's address to the replica's own ─────────▶ replica
+//! ```
+
+mod direct;
+mod floating;
+mod frontend;
+mod host_facts;
+mod nat;
+mod udp_flows;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::process::Command;
+
+use blixard_core::network::Directory;
+use blixard_core::service::{ServiceDirectory, ServiceReport};
+use blixard_core::types::VmName;
+use blixard_sys::program::run_tool;
+pub use floating::LABEL as FLOATING_LABEL;
+use frontend::Frontend;
+use host_facts::HostFacts;
+use serde_json::Value;
+
+use super::exchange::{ServiceFault, Status};
+use super::nft::{OnChange, Table};
+use crate::run_dir::RunDir;
+
+/// A service's counter has this prefix, because the name of a VM may be a keyword of nftables.
+const COUNTER_PREFIX: &str = "vm-";
+
+pub struct Services {
+    direct: Table,
+    nat: Table,
+    floating: floating::Floating,
+    /// Those that UDP flows were last made to follow.
+    frontends: Vec<Frontend>,
+    connections: BTreeMap<VmName, u64>,
+}
+
+impl Services {
+    pub fn new(run_dir: &RunDir) -> Self {
+        Self {
+            direct: Table::new("netdev blixard-services", OnChange::Keep),
+            nat: Table::new("ip blixard-services", OnChange::Keep),
+            floating: floating::Floating::new(run_dir),
+            frontends: Vec::new(),
+            connections: BTreeMap::new(),
+        }
+    }
+
+    pub fn verify(&mut self) {
+        self.direct.verify();
+        self.nat.verify();
+    }
+
+    /// Applies `directory`, and adds the result to `status`, which has that of the private networks.
+    pub fn sync(&mut self, directory: &Directory, status: &mut Status) -> io::Result<()> {
+        let host = HostFacts::read(&directory.services)?;
+        let installed = self.install(directory, &host);
+        // The rules come first, or a new holder would refuse connections. A release must work without them.
+        let (mut report, held) = self.floating.sync(&directory.services);
+        for (vm, service) in frontend::reachable(directory) {
+            let attached: Vec<_> =
+                service.settings.floating_addresses().into_iter().filter(|ip| host.link_of(*ip).is_some()).collect();
+            let is_entry = !attached.is_empty() || service.settings.publish.iter().any(|port| port.address.is_none());
+            let fault = host.forwarding_fault(service).filter(|_| is_entry);
+            let has_network = service
+                .settings
+                .network
+                .as_deref()
+                .and_then(|name| status.networks.get(name))
+                .is_none_or(Result::is_ok);
+            if installed.is_ok() && has_network && fault.is_none() {
+                report.attached.extend(attached);
+            }
+            let taken = service.settings.publish.iter().copied().find(|port| host.listens_on(*port));
+            status.service_faults.extend(fault.or(taken.map(ServiceFault::PortInUse)).map(|fault| (vm.clone(), fault)));
+            status.connections.extend(self.connections.get(vm).map(|count| (vm.clone(), *count)));
+        }
+        if installed.is_ok() {
+            report.departed.clone_from(&directory.services.departures);
+        }
+        let is_idle = directory.services == ServiceDirectory::default() && report == ServiceReport::default();
+        status.services = (!is_idle).then_some(report);
+        installed.and(held)
+    }
+
+    fn install(&mut self, directory: &Directory, host: &HostFacts) -> io::Result<()> {
+        let frontends = frontend::all(directory, host);
+        let rules = nat::table(directory, &frontends);
+        let is_changed = !self.nat.has(&rules) || frontends != self.frontends;
+        self.direct.sync(direct::table(directory))?;
+        self.nat.sync(rules)?;
+        if is_changed {
+            udp_flows::remove_stale(&self.frontends, &frontends, directory)?;
+            self.frontends = frontends;
+        }
+        Ok(())
+    }
+
+    pub fn count_connections(&mut self) -> io::Result<()> {
+        self.connections.clear();
+        if self.frontends.is_empty() {
+            return Ok(());
+        }
+        let listing = run_tool(Command::new("nft").args(["--json", "--terse", "list", "counters"]), "")?;
+        let listing: Value = serde_json::from_str(&listing)?;
+        let counters = listing["nftables"].as_array().into_iter().flatten().map(|object| &object["counter"]);
+        for counter in counters.filter(|counter| counter["table"] == "blixard-services") {
+            if let Some(vm) = counter["name"].as_str().and_then(|name| name.strip_prefix(COUNTER_PREFIX)?.parse().ok())
+            {
+                *self.connections.entry(vm).or_default() += counter["packets"].as_u64().unwrap_or_default();
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,54 @@
+# IPv4 forwarding, which private networks and published ports need, and the settings that would break it.
+{
+  config,
+  lib,
+  options,
+  ...
+}:
+let
+  inherit (lib) optional;
+  inherit (config.networking) firewall hostName nftables;
+  cfg = config.services.blixard;
+  users = if cfg.tunnel.enable then "private networks" else "published ports";
+
+  disablesForwarding =
+    lib.filter
+      (
+        key:
+        lib.elem (config.boot.kernel.sysctl.${key} or null) [
+          false
+          0
+          "0"
+        ]
+      )
+      [
+        "net.ipv4.conf.all.forwarding"
+        "net.ipv4.conf.default.forwarding"
+        "net.ipv4.ip_forward"
+      ];
+  refusals =
+    optional (nftables.enable && nftables.flushRuleset) ''
+      each reload of nftables would remove the rules of ${users} for a moment.
+      Set networking.nftables.flushRuleset = false.
+    ''
+    ++ optional (firewall.enable && firewall.backend or null == "firewalld") ''
+      firewalld would block ${users}.
+      Set networking.firewall.backend to "nftables" or "iptables".
+    ''
+    ++ map (key: ''
+      ${key} is off, which breaks ${users}.
+      Remove it from boot.kernel.sysctl.
+    '') disablesForwarding;
+in
+{
+  config = lib.optionalAttrs (options ? boot) (
+    lib.mkIf (cfg.enable && (cfg.tunnel.enable || cfg.rendered.services != { })) {
+      assertions = map (text: {
+        assertion = false;
+        message = "services.blixard on ${hostName}: ${text}";
+      }) refusals;
+      # Stronger than the default of NixOS, and weaker than a user's setting.
+      boot.kernel.sysctl."net.ipv4.conf.all.forwarding" = lib.mkOverride 900 true;
+    }
+  );
+}

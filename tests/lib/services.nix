@@ -1,0 +1,136 @@
+# Tests what services add to guests and hosts, and what the build refuses. Fails with the cases whose result differs.
+{
+  lib,
+  pkgs,
+  runCommand,
+  # microvm.nix's source
+  microvm,
+}:
+let
+  inherit (import ./network-hosts.nix { inherit lib microvm pkgs; })
+    alone
+    base
+    case
+    nixos
+    refuses
+    ;
+
+  web = service: {
+    inherit service;
+    network = "backend";
+    ready = "tcp://:80";
+    config.system = base.system;
+  };
+  manifestOf = service: (alone { vms.web = web service; }).services.blixard.rendered.manifest;
+  plain = manifestOf { };
+  published = manifestOf { publish = [ { port = 80; } ]; };
+  prebuilt = publish: {
+    service = { inherit publish; };
+    ready = "tcp://10.0.0.100:80";
+    runners = [ "/nix/store/00000000000000000000000000000000-web" ];
+    hypervisor = "qemu";
+    vcpus = 1;
+    memoryMiB = 128;
+  };
+  at = address: port: { inherit address port; };
+  onLan =
+    publish: module:
+    nixos {
+      imports = [ module ];
+      services.blixard.networks = lib.mkForce { };
+      services.blixard.vms.web = prebuilt publish;
+    };
+  withDocker = onLan [ (at "10.0.0.80" 22) (at null 8080) ] {
+    services.openssh.enable = true;
+    services.blixard.settings.vms.bridge = "br0";
+    virtualisation.docker.enable = true;
+    boot.kernel.sysctl."net.bridge.bridge-nf-call-iptables" = 0;
+  };
+
+  failures = lib.runTests {
+    testPublishingChangesNoVm = case plain (removeAttrs published [ "services" ]);
+    testTheDefaults = case {
+      network = "backend";
+      internal = false;
+      leaveSeconds = 2;
+      failover = "automatic";
+      publish = [
+        (
+          at null 80
+          // {
+            guestPort = 80;
+            protocol = "tcp";
+          }
+        )
+      ];
+    } published.services.web;
+    testEnablingRestartsTheGuest = case true (
+      (manifestOf { enable = true; }).vms.web.runners != plain.vms.web.runners
+    );
+    testFaultyServices =
+      refuses
+        [
+          "enable requires a private network"
+          "without cloud-init"
+          "addresses of the replicas are not known"
+          "port 80/tcp of the hosts is published more than once, by lan and unknown"
+          "floating address 10.0.0.80 is published more than once"
+        ]
+        (alone {
+          vms.lan = lib.recursiveUpdate (prebuilt [
+            (at null 80)
+            (at "10.0.0.80" 80)
+          ]) { service.enable = true; };
+          vms.unknown =
+            prebuilt [
+              (at null 80)
+              (at "10.0.0.80" 81)
+            ]
+            // {
+              ready = "tcp://:80";
+              runners = [ "/nix/store/00000000000000000000000000000000-other" ];
+            };
+          vms.appliance = {
+            image.sizeMiB = 1024;
+            vcpus = 1;
+            memoryMiB = 512;
+            network = "backend";
+            service.enable = true;
+          };
+        });
+    testWhatTheHostUses =
+      refuses
+        [
+          "22/tcp: OpenSSH"
+          "7420/tcp: the agent"
+          "the relay listens"
+          "443/tcp: the firewall"
+          "10.0.1.1 of web belongs to a host"
+          "br_netfilter"
+        ]
+        (
+          onLan
+            (
+              map (at null) [
+                22
+                443
+                7420
+                7424
+              ]
+              ++ [ (at "10.0.1.1" 80) ]
+            )
+            {
+              services.openssh.enable = true;
+              networking.firewall.allowedTCPPorts = [ 443 ];
+              virtualisation.docker.enable = true;
+            }
+        );
+    testAFloatingAddressHasPortsOfItsOwn = refuses [ ] withDocker;
+    testTheHostForwardsAndOpensNoPort = case true (
+      withDocker.boot.kernel.sysctl."net.ipv4.conf.all.forwarding"
+      && lib.hasInfix "-o br0 -m conntrack --ctstate DNAT" withDocker.systemd.services.blixard-forward.script
+      && !lib.elem 8080 withDocker.networking.firewall.allowedTCPPorts
+    );
+  };
+in
+if failures == [ ] then runCommand "services" { } "touch $out" else throw (builtins.toJSON failures)
