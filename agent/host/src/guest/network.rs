@@ -12,7 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::TcpStream;
 
 use crate::guest::exec::GuestStream;
-use crate::net::bridge;
+use crate::net::{bridge, private};
 use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -69,7 +69,10 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
         return vec![SocketAddr::new(ip, 0)];
     }
     let assigned = vm.ips().into_iter().map(|ip| SocketAddr::new(ip, 0));
-    assigned.chain(discover_addresses(&bridge::taps(vm), Path::new(SYS_CLASS_NET))).collect()
+    // A private network drops all other addresses.
+    let on_lans: Vec<_> =
+        bridge::taps(vm).into_iter().filter(|tap| !private::is_own(&format!("{tap}/master"))).collect();
+    assigned.chain(discover_addresses(&on_lans, Path::new(SYS_CLASS_NET))).collect()
 }
 
 /// Connects to a TCP port of a guest.
@@ -211,6 +214,16 @@ mod tests {
         let (address, connected) = connect_any(addresses.into()).await.unwrap();
         assert_eq!((address, connected.is_ok()), (addresses[1], true));
         assert!(began.elapsed() < CONNECT_TIMEOUT);
+    }
+
+    #[tokio::test]
+    async fn a_refused_check_does_not_wait_for_an_address_that_the_guest_lacks() {
+        let (unresponsive, _queued) = congested_listener().await;
+        let lacking = unresponsive.local_addr().unwrap();
+        let addresses = [([127, 0, 0, 2], 0).into(), lacking];
+        let connecting = crate::guest::exec::connect(&addresses, lacking.port(), Duration::from_secs(600));
+        let result = tokio::time::timeout(Duration::from_secs(30), connecting).await.unwrap();
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[test]

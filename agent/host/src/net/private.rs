@@ -19,7 +19,7 @@ use std::io;
 use blixard_core::network::{Directory, Endpoint};
 use blixard_core::types::{HostSlot, NetworkName};
 pub use links::route_within;
-pub(super) use links::{host_mac, is_own};
+pub(crate) use links::{host_mac, is_own};
 
 use super::link;
 use super::nft::{OnChange, Table};
