@@ -10,12 +10,14 @@ use crate::manifest::VmSpec;
 use crate::schedule::Clock;
 use crate::schedule::policy::{new_cluster, spread};
 use crate::state::State;
-use crate::types::{InstanceId, NodeId, Priority};
+use crate::types::{InstanceId, Need, NodeId, Priority};
 
 /// Maximum number of instances that are placed together with an anchor. Any others follow in the next pass.
 const MAX_GROUP: usize = 64;
 /// How long hosts get to check the needs of a new manifest.
 const REPORT_DELAY_MS: u64 = 1000;
+/// The same for a private network, which a host must set up first.
+const NETWORK_DELAY_MS: u64 = 5000;
 
 /// Selects the node of an instance, and at once those of its dependents that are waiting, before others take their room.
 /// The instance comes first in the result, which is `None` if it has no node. `next` is the priority of the next waiting
@@ -68,11 +70,16 @@ pub(crate) fn awaits_hosts(state: &State, id: &InstanceId, node: NodeId, clock: 
 /// the first host to report would get all replicas.
 fn awaits_reports(state: &State, id: &InstanceId, clock: Option<Clock>) -> bool {
     let instance = &state.instances()[id];
+    let is_within = |delay_ms| clock.is_some_and(|clock| has_new_needs(state, clock, delay_ms));
     let is_lacking = |spec: &VmSpec| {
         let mut hosts = state.alive_nodes().filter_map(|node| state.nodes()[&node].info.as_ref());
-        hosts.any(|info| spec.needs.iter().any(|need| !info.capabilities.contains(need)))
+        hosts.any(|info| {
+            let mut lacking = spec.needs.iter().filter(|need| !info.capabilities.contains(need));
+            lacking
+                .any(|need| is_within(REPORT_DELAY_MS) || (matches!(need, Need::Network(_)) && info.tunnel.is_some()))
+        })
     };
-    clock.is_some_and(|clock| has_new_needs(state, clock, REPORT_DELAY_MS))
+    is_within(NETWORK_DELAY_MS)
         && instance.transit().from.or(instance.next_node()).is_none()
         && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none() && is_lacking(&spec))
 }

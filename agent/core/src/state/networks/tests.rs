@@ -180,6 +180,20 @@ fn an_instance_leaves_for_a_new_bridge_only_after_its_host_has_had_time_to_repor
 }
 
 #[test]
+fn placements_wait_for_a_host_that_is_slow_to_set_up_a_new_network() {
+    let mut fixture = cluster(2);
+    let mut slow = registration(2, 0, &[]);
+    if let Command::RegisterNode { info, .. } = &mut slow {
+        info.capabilities.clear();
+    }
+    fixture.propose(slow);
+    fixture.index += 600;
+    offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 2));
+    let decisions = |ms| crate::schedule::schedule(&fixture.state, crate::types::Timestamp(fixture.now().0 + ms)).len();
+    assert_eq!([3000, 5000].map(decisions), [0, 2]);
+}
+
+#[test]
 fn placements_wait_briefly_for_the_networks_of_a_host_that_has_booted() {
     let mut fixture = cluster(2);
     offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 1));
