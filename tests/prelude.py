@@ -240,6 +240,11 @@ def apply(host, wanted):
     return host.succeed("blixard apply /run/wanted.json", timeout=MAX_WAIT)
 
 
+def wait_for_leases(host):
+    """Waits until the fences of all hosts are armed."""
+    wait_for("the leases", lambda: status(host)["nodes"], lambda nodes: all(one["lease"] == "armed" for one in nodes))
+
+
 def declare_anew(hosts):
     """What these hosts carry, with all of it placed once each of them can run it: what is placed before isn't on the last."""
     wanted = manifest(hosts[0])

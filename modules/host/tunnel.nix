@@ -176,6 +176,8 @@ in
       # The tap service starts it once the bridges exist.
       systemd.services.blixard-dns = {
         description = "DNS and DHCP server of Blixard's private networks";
+        # At shutdown, guests resolve names until they have left.
+        before = [ "blixard-drain.service" ];
         stopIfChanged = false;
         startLimitIntervalSec = 0;
         serviceConfig = import ../lib/confined.nix // {

@@ -345,6 +345,8 @@ in
     # Filters the taps of running VMs, reattaches them when a bridge is recreated, and sets up private networks.
     systemd.services.blixard-taps = {
       description = "Blixard tap service";
+      # At shutdown, the drain needs it to release floating addresses and to follow the replicas.
+      before = [ "blixard-drain.service" ];
       stopIfChanged = false;
       wantedBy = [ "multi-user.target" ];
       path = [

@@ -91,6 +91,7 @@ let
               runners = [ "/nix/store/00000000000000000000000000000000-other" ];
             };
           vms.appliance = {
+            pkgs = import pkgs.path { system = "x86_64-linux"; };
             image.sizeMiB = 1024;
             vcpus = 1;
             memoryMiB = 512;

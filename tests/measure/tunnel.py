@@ -6,17 +6,15 @@ The guests are namespaces behind a veth, so that no hypervisor hides the differe
 import re
 
 import manifests
-from stand_ins import StandIn
+from stand_ins import StandIn, add_namespace
 
 ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "5"))
 hosts = [alpha, beta]
 
 
 def add_guest(host, name, link, ip, settings):
-    host.succeed(f"ip netns add {name} && ip link add {link} up type veth peer name eth0 netns {name}"
-                 f" && ip -n {name} link set eth0 {settings} up && ip -n {name} addr add {ip}/24 dev eth0"
-                 f" && ip -n {name} route add default via {ip.rpartition('.')[0]}.1"
-                 f" && systemd-run ip netns exec {name} iperf3 --server")
+    add_namespace(host, name, link, ip, settings)
+    host.succeed(f"systemd-run ip netns exec {name} iperf3 --server")
 
 
 manifests.remove(hosts)

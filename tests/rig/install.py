@@ -110,7 +110,7 @@ def install(machine: BaseMachine, claim: str, agent: Path, runners: dict[str, st
             (units / f"{name}.d").mkdir(exist_ok=True)  # for the drop-ins of scenarios
         if "\nRootDirectory=" in text:
             put(units / f"{name}.d/debian.conf", DEBIAN_PROGRAMS)
-        for target in re.findall(r"^WantedBy=(multi-user|sockets)\.target$", text, re.MULTILINE):
+        for target in re.findall(r"^WantedBy=(multi-user|sleep|sockets)\.target$", text, re.MULTILINE):
             wanted = units / f"{target}.target.wants" / name
             wanted.parent.mkdir(exist_ok=True)
             wanted.symlink_to(f"/etc/systemd/system/{name}")

@@ -23,9 +23,9 @@ def prepare(hosts: Iterable[Host]) -> None:
             f"[Service]\nExecStartPre=+/usr/sbin/{SYSCTLS}\n")
 
 
-def request(address: str, port: int, timeout: float = REQUEST_TIMEOUT) -> str:
+def request(address: str, port: int, timeout: float = REQUEST_TIMEOUT, source_port: int = 0) -> str:
     """Sends one request from the rig, and returns the response."""
-    with socket.create_connection((address, port), timeout) as connection:
+    with socket.create_connection((address, port), timeout, ("", source_port)) as connection:
         connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
         return connection.makefile().read()
 

@@ -9,6 +9,13 @@ from machine import BaseMachine
 NUMBERS = itertools.count(1)
 
 
+def add_namespace(host: BaseMachine, name: str, link: str, ip: str, settings: str) -> None:
+    """Adds a network namespace behind a veth, which is much faster than the tap of `StandIn.boot`."""
+    host.succeed(f"ip netns add {name} && ip link add {link} up type veth peer name eth0 netns {name}"
+                 f" && ip -n {name} link set eth0 {settings} up && ip -n {name} addr add {ip}/24 dev eth0"
+                 f" && ip -n {name} route add default via {ip.rpartition('.')[0]}.1")
+
+
 class StandIn:
     """A VM with one replica, which has an address from the cluster if `network` is a private one or "default"."""
 

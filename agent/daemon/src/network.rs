@@ -121,8 +121,9 @@ fn service_report(status: &Status) -> Option<Box<ServiceReport>> {
     // An address expires without the tap service, or stays.
     report.held.retain(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     if status.is_expired(boot_time::now()) {
-        return (!report.held.is_empty())
-            .then(|| Box::new(ServiceReport { held: report.held, ..ServiceReport::default() }));
+        // The kernel continues to forward, and only the tap service could release an address.
+        let kept = ServiceReport { attached: report.held.clone(), held: report.held, ..ServiceReport::default() };
+        return (!kept.held.is_empty()).then(|| Box::new(kept));
     }
     Some(Box::new(report))
 }

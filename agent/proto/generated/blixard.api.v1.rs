@@ -2356,6 +2356,9 @@ pub struct HostNetwork {
     /// The nftables tables that drop by default, and have no exemption for the bridges of private networks.
     #[prost(string, repeated, tag = "4")]
     pub private_filters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The nftables tables that drop the connections which services forward to replicas on a LAN.
+    #[prost(string, repeated, tag = "5")]
+    pub service_filters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bridge {

@@ -104,8 +104,21 @@ impl fmt::Display for Difference {
             Self::AntiSpoofing(name, false) => write!(f, "disable anti-spoofing on network {name}"),
             Self::Service(vm, both) => {
                 match &**both {
-                    [Some(before), Some(after)] => write!(f, "change service {vm}: {before} → {after}"),
-                    [None, Some(after)] => write!(f, "add service {vm}: {after}"),
+                    [Some(before), Some(after)] => {
+                        write!(
+                            f,
+                            "change service {vm}: {} → {}",
+                            before.without(Some(after)),
+                            after.without(Some(before))
+                        )?;
+                        let is_released = before.failover != after.failover && !before.floating_addresses().is_empty();
+                        f.write_str(if is_released {
+                            "; its floating address may move, which ends open connections"
+                        } else {
+                            ""
+                        })
+                    }
+                    [None, Some(after)] => write!(f, "add service {vm}: {}", after.without(None)),
                     [_, None] => write!(f, "remove service {vm}"),
                 }?;
                 let [had, has] =

@@ -85,12 +85,6 @@ pub enum ServiceViolation {
     NetworkFull,
 }
 
-impl Service {
-    pub fn floating_addresses(&self) -> BTreeSet<Ipv4Addr> {
-        self.publish.iter().filter_map(|port| port.address).collect()
-    }
-}
-
 impl fmt::Display for Protocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -100,17 +94,30 @@ impl fmt::Display for Protocol {
     }
 }
 
-impl fmt::Display for Service {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Service {
+    pub fn floating_addresses(&self) -> BTreeSet<Ipv4Addr> {
+        self.publish.iter().filter_map(|port| port.address).collect()
+    }
+
+    fn parts(&self) -> Vec<String> {
         let mut parts = Vec::new();
-        parts.extend(self.network.iter().filter(|_| self.internal).map(|name| format!("an address in {name}")));
+        parts.extend(self.network.iter().map(|name| format!("network {name}")));
+        parts.extend(self.internal.then(|| "an internal address".to_owned()));
         for PublishedPort { address, port, guest_port, protocol } in &self.publish {
             parts.push(match address {
-                Some(ip) => format!("{ip}:{port}/{protocol} to {guest_port} ({} failover)", self.failover),
+                Some(ip) => format!("{ip}:{port}/{protocol} to {guest_port}"),
                 None => format!("host port {port}/{protocol} to {guest_port}"),
             });
         }
-        write!(f, "{}, leaveSeconds {}", parts.join(", "), self.leave_seconds)
+        parts.extend([format!("{} failover", self.failover), format!("leaveSeconds {}", self.leave_seconds)]);
+        parts
+    }
+
+    /// Describes the settings that `other` does not have.
+    pub(super) fn without(&self, other: Option<&Self>) -> String {
+        let shared = other.map(Self::parts).unwrap_or_default();
+        let own: Vec<_> = self.parts().into_iter().filter(|part| !shared.contains(part)).collect();
+        if own.is_empty() { "nothing".to_owned() } else { own.join(", ") }
     }
 }
 

@@ -1,12 +1,13 @@
 //! Chooses the holders of floating addresses. A move ends the connections of an address, so it stays where it works.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use crate::command::Command;
 use crate::manifest::Service;
 use crate::service::floating::{Decision, Holder};
-use crate::state::State;
-use crate::types::{Availability, Failover, NodeId};
+use crate::state::{Health, State};
+use crate::types::{Availability, Failover, NodeId, VmName};
 
 /// Why a host cannot hold a floating address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -83,6 +84,15 @@ pub fn unfit(state: &State, node: NodeId, address: Ipv4Addr, service: &Service) 
     } else if failover(state, service) == Failover::Automatic && state.nodes()[&node].lease.arming().is_none() {
         Some(Unfit::NoLease)
     } else {
-        (state.is_private(service) && state.cut_off_from(node).is_some()).then_some(Unfit::TunnelBroken)
+        is_cut_off(state, node, state.floating_service(address)?.0).then_some(Unfit::TunnelBroken)
     }
+}
+
+/// Returns whether `vm` has ready replicas, and the tunnels from `node` to all of them lose packets.
+fn is_cut_off(state: &State, node: NodeId, vm: &VmName) -> bool {
+    let faults = state.tunnel(node).into_iter().flat_map(|tunnel| &tunnel.faults);
+    let lossy: BTreeSet<_> = faults.filter(|(_, fault)| fault.loses_packets()).map(|(peer, _)| *peer).collect();
+    let ready = state.instances_of(vm).filter(|(id, _)| state.health(id) == Some(Health::Ready));
+    let hosts: BTreeSet<_> = ready.filter_map(|(id, _)| Some(state.placement(id)?.node)).collect();
+    !hosts.is_empty() && hosts.is_subset(&lossy)
 }

@@ -189,12 +189,12 @@ fn operator_action(world: &mut World) {
             Some(instance) => Command::Move { instance, to: node, abandon_volumes: false, force: false },
             None => return,
         },
-        9..12 => {
+        9..11 => {
             let all = [Availability::Active, Availability::Active, Availability::Cordoned, Availability::Draining];
             let availability = world.random.one_of(&all).unwrap();
             Command::SetAvailability { node, availability, abandon_volumes: false }
         }
-        12..16 => match confirmed(world) {
+        11..16 => match confirmed(world) {
             Some(node) => Command::ConfirmDead { node, abandon_volumes: false },
             None => return,
         },

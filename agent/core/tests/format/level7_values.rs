@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use blixard_core::command::RelocationReason;
 use blixard_core::format;
+use blixard_core::manifest::services::ServiceViolation;
 use blixard_core::manifest::{
     AdoptionPolicy, Difference, LiveMode, RuleViolation, SchedulingPolicy, UpdatePolicy, Violation, VmDifference,
 };
@@ -66,6 +67,22 @@ fn violations() -> Vec<Violation> {
         Violation::NetworkNameTaken,
         Violation::Mtu(100),
         Violation::SubnetContainsHost(parse("a")),
+        Violation::Service(ServiceViolation::UnknownVm),
+    ]
+}
+
+fn service_violations() -> Vec<ServiceViolation> {
+    vec![
+        ServiceViolation::UnknownVm,
+        ServiceViolation::NoEffect,
+        ServiceViolation::NoReplicaAddress,
+        ServiceViolation::NotPrivate,
+        ServiceViolation::NameTaken(parse("a")),
+        ServiceViolation::LeaveSeconds,
+        ServiceViolation::PortTaken(parse("a")),
+        ServiceViolation::AddressTaken(parse("a")),
+        ServiceViolation::UnusableAddress([192, 0, 2, 80].into()),
+        ServiceViolation::NetworkFull,
     ]
 }
 
@@ -87,6 +104,7 @@ fn differences() -> Vec<Difference> {
         Difference::Scheduling([SchedulingPolicy::default(), SchedulingPolicy { rebalance: true, ..<_>::default() }]),
         Difference::PrivateNetwork(parse("a"), [None, None]),
         Difference::AntiSpoofing("a".to_owned(), true),
+        Difference::Service(parse("a"), Box::default()),
     ]
 }
 
@@ -229,6 +247,7 @@ fn scheduling_lines() -> Vec<String> {
 fn the_encoding_of_each_stored_value_is_stable() {
     let now = [
         lines("violation", &violations()),
+        lines("service-violation", &service_violations()),
         lines("difference", &differences()),
         lines("vm-difference", &vm_differences()),
         lines(

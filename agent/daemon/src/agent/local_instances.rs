@@ -147,6 +147,7 @@ fn examine(
         unguarded_taps: taps,
         ipv6_macvtaps: devices::ipv6_macvtaps(classes, sysctls),
         private_filters: rules.private_filters(),
+        service_filters: rules.service_filters(),
     };
     let bridge = |name: String| {
         let found = devices::bridge(classes, &name);

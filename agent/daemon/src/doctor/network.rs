@@ -28,7 +28,13 @@ pub fn firewall(host: &Host, _: &Cluster) -> Vec<Verdict> {
         });
         unknown.into_iter().chain(forward).chain(reverse).collect::<Vec<_>>()
     });
-    or_ok(findings, "no firewall rule was found that drops bridged traffic")
+    let of_services = network.service_filters.iter().map(|table| {
+        warning(
+            format!("table {table} drops forwarded packets by default, and has no rule for published ports"),
+            "accept connections with `ct status dnat` in its forward chain",
+        )
+    });
+    or_ok(findings.chain(of_services), "no firewall rule was found that drops bridged traffic")
 }
 
 pub fn antispoofing(host: &Host, _: &Cluster) -> Vec<Verdict> {

@@ -70,6 +70,7 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
         ("firewall", Fault, |host| host.facts.bridges[0].forward_filters.push("ip filter".to_owned())),
         ("firewall", Warning, |host| host.facts.bridges[0].reverse_path_filters.push("ip mangle".to_owned())),
         ("firewall", Warning, |host| host.facts.network.as_mut().unwrap().ruleset_fault.push('x')),
+        ("firewall", Warning, |host| host.facts.network.as_mut().unwrap().service_filters.push("ip x".to_owned())),
         ("antispoofing", Fault, |host| host.facts.network.as_mut().unwrap().unguarded_taps.push("vm".to_owned())),
         ("networks", Warning, |host| {
             host.node

@@ -67,6 +67,8 @@ fn sentence(event: &proto::Event) -> String {
         "enlisted" => format!("{node} is becoming a server"),
         "held" => format!("The manifest of {node} is pending"),
         "booted" => format!("{node} booted"),
+        "address-assigned" => format!("{node} was assigned a floating address"),
+        "address-released" => format!("{node} released a floating address"),
         "head" => "A manifest was applied".to_owned(),
         "frozen" => "Failover was frozen".to_owned(),
         "resumed" => "Failover was resumed".to_owned(),

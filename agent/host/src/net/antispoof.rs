@@ -31,7 +31,7 @@ impl Filter {
         let body = rules::table(directory, ports);
         let mut records = Ok(Vec::new());
         // A new table has no records.
-        if !self.table.has("") && (!self.table.has(&body) || self.read_at.elapsed() >= POLL_INTERVAL) {
+        if self.table.is_installed() && (!self.table.has(&body) || self.read_at.elapsed() >= POLL_INTERVAL) {
             self.read_at = Instant::now();
             records = attempts::read();
         }

@@ -22,6 +22,14 @@ pub fn is_up(link: &str) -> bool {
     attribute::<String>(link, "flags").is_some_and(|flags| parse_hex(&flags) & IFF_UP != 0)
 }
 
+/// Returns whether a link has a carrier. A bridge must have it from a port that is not a tap.
+pub fn is_connected(link: &str) -> bool {
+    let is_uplink = |port: &str| attribute::<String>(port, "tun_flags").is_none() && is_connected(port);
+    let ports = std::fs::read_dir(format!("{SYS_CLASS_NET}/{link}/brif")).ok();
+    attribute(link, "carrier") == Some(1)
+        && ports.is_none_or(|ports| ports.flatten().any(|port| is_uplink(&port.file_name().to_string_lossy())))
+}
+
 /// Returns each IPv4 address of this host, with its label, which is its link by default, and its prefix length.
 pub fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
     let all = if_addrs::get_if_addrs()?.into_iter();

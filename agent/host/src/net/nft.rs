@@ -33,6 +33,10 @@ impl Table {
         self.body.as_deref() == Some(body)
     }
 
+    pub fn is_installed(&self) -> bool {
+        self.body.as_ref().is_some_and(|body| !body.is_empty())
+    }
+
     /// Replaces the rules in one transaction, so that no packet passes between the old and the new rules. An empty
     /// `body` removes the table.
     pub fn sync(&mut self, body: String) -> io::Result<()> {

@@ -72,6 +72,17 @@ impl<'a> Ruleset<'a> {
         })
     }
 
+    /// Returns the tables that would drop the connections which services forward to replicas on a LAN.
+    pub fn service_filters(&self) -> Vec<String> {
+        let mut own = self.0.iter().filter(|table| table.name == "ip blixard-services").flat_map(|table| &table.chains);
+        let has_lan_replicas = own.any(|chain| chain.has(&["masquerade"]));
+        self.tables(Families { ipv4: has_lan_replicas, ipv6: false }, |table| {
+            let exempts = |chain: &Chain<'_>| chain.has(&["dnat", "accept"]) || chain.name == "blixard-forward";
+            table.chains.iter().any(|chain| chain.has(&["hook", "forward", "policy", "drop"]))
+                && !table.chains.iter().any(exempts)
+        })
+    }
+
     /// Returns the tables that have a reverse-path filter with no exemption for the bridge.
     pub fn reverse_path_filters(&self, bridge: &str, families: Families) -> Vec<String> {
         self.tables(families, |table| {
@@ -168,6 +179,14 @@ table netdev blixard {
         let with_input = LISTING.replace("br1", "bx-*");
         assert_eq!(Ruleset::parse(&with_input).private_filters(), ["inet nixos-fw"]);
         assert_eq!(Ruleset::parse(&with_input.replace("br0", "bx-*")).private_filters(), [""; 0]);
+    }
+
+    #[test]
+    fn services_on_a_lan_need_a_rule_for_translated_connections() {
+        let own = "table ip blixard-services {\nchain postrouting {\nct status dnat masquerade\n}\n}\n";
+        let strict = "table ip filter {\nchain FORWARD {\ntype filter hook forward priority 0; policy drop;\n";
+        let listings = [strict.to_owned(), format!("{own}{strict}"), format!("{own}{strict}ct status dnat accept\n")];
+        assert_eq!(listings.map(|text| Ruleset::parse(&text).service_filters().concat()), ["", "ip filter", ""]);
     }
 
     #[test]

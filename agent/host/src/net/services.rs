@@ -10,10 +10,11 @@ mod floating;
 mod frontend;
 mod host_facts;
 mod nat;
-mod udp_flows;
+mod stale_flows;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::Ipv4Addr;
 use std::process::Command;
 
 use blixard_core::network::Directory;
@@ -36,8 +37,9 @@ pub struct Services {
     direct: Table,
     nat: Table,
     floating: floating::Floating,
-    /// Those that UDP flows were last made to follow.
+    /// The frontends and the floating addresses at the last removal of stale flows.
     frontends: Vec<Frontend>,
+    held: BTreeSet<Ipv4Addr>,
     connections: BTreeMap<VmName, u64>,
 }
 
@@ -48,6 +50,7 @@ impl Services {
             nat: Table::new("ip blixard-services", OnChange::Keep),
             floating: floating::Floating::new(run_dir),
             frontends: Vec::new(),
+            held: BTreeSet::new(),
             connections: BTreeMap::new(),
         }
     }
@@ -60,7 +63,10 @@ impl Services {
     /// Applies `directory`, and adds the result to `status`, which has that of the private networks.
     pub fn sync(&mut self, directory: &Directory, status: &mut Status) -> io::Result<()> {
         let host = HostFacts::read(&directory.services)?;
-        let installed = self.install(directory, &host);
+        let frontends = frontend::all(directory, &host);
+        let rules = nat::table(directory, &frontends);
+        let is_changed = !self.nat.has(&rules) || frontends != self.frontends;
+        let installed = self.direct.sync(direct::table(directory)).and_then(|()| self.nat.sync(rules));
         // The rules come first, or a new holder would refuse connections. A release must work without them.
         let (mut report, held) = self.floating.sync(&directory.services);
         for (vm, service) in frontend::reachable(directory) {
@@ -85,21 +91,14 @@ impl Services {
             report.departed.clone_from(&directory.services.departures);
         }
         let is_idle = directory.services == ServiceDirectory::default() && report == ServiceReport::default();
-        status.services = (!is_idle).then_some(report);
-        installed.and(held)
-    }
-
-    fn install(&mut self, directory: &Directory, host: &HostFacts) -> io::Result<()> {
-        let frontends = frontend::all(directory, host);
-        let rules = nat::table(directory, &frontends);
-        let is_changed = !self.nat.has(&rules) || frontends != self.frontends;
-        self.direct.sync(direct::table(directory))?;
-        self.nat.sync(rules)?;
-        if is_changed {
-            udp_flows::remove_stale(&self.frontends, &frontends, directory)?;
+        status.services = (!is_idle).then(|| report.clone());
+        installed?;
+        if is_changed || report.held != self.held {
+            stale_flows::remove(&self.frontends, &frontends, directory)?;
             self.frontends = frontends;
+            self.held = report.held;
         }
-        Ok(())
+        held
     }
 
     pub fn count_connections(&mut self) -> io::Result<()> {

@@ -32,10 +32,6 @@ def host_of(name, asked):
     return host
 
 
-def wait_for_leases():
-    wait_for("leases", lambda: [node["lease"] for node in status(alpha)["nodes"]], lambda seen: seen == ["armed"] * 3)
-
-
 def random_vms(prefix, memory_mib):
     """Returns VMs of random sizes, priorities, rules and secrets, and the number of runners that eligible hosts lack."""
     vms = {}
@@ -82,7 +78,7 @@ def check_random_cluster(prefix):
     """Loses one host of a random cluster, and returns the causes of the predicted outages."""
     apply(alpha, {"version": 1, "cluster": {"lease": "fast"}, "vms": {}})
     wait_for("no VMs", lambda: status(alpha)["vms"], lambda seen: not seen)
-    wait_for_leases()
+    wait_for_leases(alpha)
     vms, missing = random_vms(prefix, status(alpha)["nodes"][0]["memoryMiB"]["total"])
     cluster = {"lease": "fast", "scheduling": {"preemption": choices.random() < 0.4}}
     lost = choices.choice(hosts)
@@ -109,7 +105,7 @@ def check_random_cluster(prefix):
 with subtest("three anti-affine VMs take three hosts"):
     start_all()
     wait_for_cluster(hosts)
-    wait_for_leases()
+    wait_for_leases(alpha)
     apply(alpha, {"version": 1, "cluster": {"lease": "fast"}, "vms": {name: declare(name, RULES[name]) for name in RULES}})
     where = {name: host_of(name, alpha) for name in RULES}
     assert {where[name] for name in ["db", "mail", "web"]} == set(hosts), where

@@ -2,6 +2,7 @@
 
 import socket
 
+import manifests
 import services
 import tunnels
 from services import FLOATING, Holders, request
@@ -12,6 +13,9 @@ FIREWALL = """nft 'table inet strict {
     chain input { type filter hook input priority 0; tcp dport { 80, 8080 } drop; }
     chain forward { type filter hook forward priority 0; policy drop; ct status dnat accept; iifname "bx-*" accept; }
 }'"""
+# A refused check must not wait for its timeout.
+READY = {"ready": "tcp://:80", "checks": {"ready": {"intervalSeconds": 1, "timeoutSeconds": 600}}}
+SOURCE_PORT = 20000  # of clients that always use the same
 
 time_limit(240)
 hosts = [alpha, beta, gamma]
@@ -23,16 +27,17 @@ holders = Holders(hosts, FLOATING)
 
 def serve(guest):
     """Boots a guest that responds with its own name and the client's address."""
-    shown = wait_for_state(alpha, f"{guest.name}-0", "running")
-    guest.boot(named(hosts, shown["node"]), shown["addresses"][0])
+    host = named(hosts, guest.spec["host"])
+    wait_for(guest.name, lambda: is_active(host, f"{guest.name}-0"), bool)
+    guest.boot(host, row(status(alpha)["vms"], "instance", f"{guest.name}-0")["addresses"][0])
     for listener in ("TCP4-LISTEN", "UDP4-RECVFROM"):
         server = f"socat {listener}:80,fork 'SYSTEM:read _; echo {guest.name} $SOCAT_PEERADDR'"
-        guest.host.succeed(f"systemd-run --expand-environment=no {guest.inside(server)}")
+        host.succeed(f"systemd-run --unit {guest.name}-{listener} --expand-environment=no {guest.inside(server)}")
 
 
-def result(*where):
+def result(ip, port, source_port=0):
     try:
-        return request(*where, timeout=2).strip()
+        return request(ip, port, 1, source_port).strip()
     except OSError as error:
         return type(error).__name__
 
@@ -47,6 +52,10 @@ def from_guest(guest, target):
 
 def wait_in_guest(guest, target, expected):
     wait_for(target, lambda: from_guest(guest, target), lambda text: expected in text)
+
+
+def wait_for_message(text):
+    wait_for(text, lambda: status(alpha)["problems"], lambda problems: text in str(problems))
 
 
 def holder(other_than=None):
@@ -64,11 +73,13 @@ def datagram():
 with subtest("ports of a VM on the LAN and of a private one are published, and no port of a host is taken"):
     start_all()
     lead_from(alpha, hosts)
+    manifests.remove(hosts)
     guests = lan, api, app, other = [
-        StandIn(hosts, "lan", "default", host="alpha"), StandIn(hosts, "api", "back", host="alpha"),
+        StandIn(hosts, "lan", "default", host="alpha"), StandIn(hosts, "api", "back", host="alpha", **READY),
         StandIn(hosts, "app", "back", host="beta"), StandIn(hosts, "other", "closed", host="beta")]
     on_hosts, udp = {"port": 8080, "guestPort": 80}, {"port": 8080, "guestPort": 80, "protocol": "udp"}
-    of_lan = {"network": "default", "publish": [{"address": FLOATING, "port": 80, "guestPort": 80}, udp]}
+    floating = {"address": FLOATING, "port": 80, "guestPort": 80}
+    of_lan = {"network": "default", "publish": [floating, udp | floating, udp]}
     of_api = {"network": "back", "internal": True, "leaveSeconds": 0, "publish": [on_hosts, on_hosts | {"port": 7420}]}
     wanted = {"version": 1, "cluster": {"lease": "fast"}, "vms": {guest.name: guest.spec for guest in guests},
               "networks": {"default": ["192.168.1.150-192.168.1.160/24"]}, "services": {"lan": of_lan, "api": of_api},
@@ -84,8 +95,8 @@ with subtest("ports of a VM on the LAN and of a private one are published, and n
         host.succeed(FIREWALL)
         wait_for_result("api 10.80.0.25", f"192.168.1.{number}", 8080)
     wait_for_result("lan 192.168.1.", FLOATING, 80)
-    assert result(FLOATING, 7420) == "ConnectionRefusedError"
-    wait_for("the port", lambda: wait_for_problem(alpha, "service-degraded"), lambda seen: "7420/tcp" in seen["message"])
+    wait_for_result("ConnectionRefusedError", FLOATING, 7420)
+    wait_for_message("another program listens on port 7420/tcp")
 
 with subtest("a UDP flow follows a change of its port, which restarts no VM"):
     flow = socket.socket(type=socket.SOCK_DGRAM)
@@ -110,12 +121,34 @@ with subtest("a guest keeps its address over TCP, other networks stay out, and d
              lambda counts: counts.get("api", 0) >= 3)
 
 with subtest("a service without a ready replica refuses its clients, and is a problem"):
-    api.halt()
-    alpha.succeed("blixard vm stop api")
+    api.succeed(f"nft 'table ip deaf {{ chain in {{ type filter hook input priority 0; tcp sport {SOURCE_PORT} drop; }}; }}'")
+    assert result("192.168.1.2", 8080, SOURCE_PORT) == "TimeoutError"
+    alpha.succeed("systemctl stop api-TCP4-LISTEN")
     assert "api has no ready replica" in wait_for_problem(alpha, "service-unavailable")["message"]
-    wait_for_result("ConnectionRefusedError", "192.168.1.2", 8080)
+    wait_for_result("ConnectionRefusedError", "192.168.1.2", 8080, SOURCE_PORT)
     wait_for("the refusal", datagram, "ConnectionRefusedError".__eq__)
     wait_in_guest(app, "TCP:10.80.0.190:80,connect-timeout=2", "Connection refused")
+
+with subtest("status reports a bridge whose carrier is only that of a tap, and an address that a host has by itself"):
+    alpha.succeed("ip link add br1 up type bridge && ip addr add 192.168.5.1/24 dev br1",
+                  "ip link add uplink up master br1 type veth peer name switch && ip link set switch up",
+                  "systemd-run socat -u TUN,tun-type=tap,iff-up,tun-name=guest /dev/null")
+    alpha.wait_until_succeeds("ip link set guest master br1")
+    of_api["publish"].append(floating | {"address": "192.168.5.80"})
+    apply(alpha, wanted)
+    alpha.wait_until_succeeds("ip addr show br1 | grep 192.168.5.80", timeout=MAX_WAIT)
+    alpha.succeed("ip link set switch down")
+    wait_for_message("5.80 of api has no eligible host")
+    beta.succeed("ip addr add 192.168.5.80/32 dev br0")
+    wait_for_message("5.80 of api is also configured on beta")
+
+with subtest("a removed address is a problem until its holder has released it"):
+    alpha.succeed("systemctl stop blixard-taps")
+    of_api["publish"].pop()
+    apply(alpha, wanted)
+    wait_for_message("alpha may still have the removed floating address")
+    alpha.succeed("systemctl start blixard-taps")
+    wait_for("the release", lambda: str(status(alpha)["problems"]), lambda text: "192.168.5.80" not in text)
 
 with subtest("the address leaves a partitioned holder"):
     first = holder()
@@ -127,7 +160,7 @@ with subtest("the address leaves a partitioned holder"):
     assert holder(other_than=first.name) is second
     wait_for_result("lan", FLOATING, 80)
     network.heal()
-    wait_for("the leases", lambda: status(alpha)["nodes"], lambda nodes: all(one["lease"] == "armed" for one in nodes))
+    wait_for_leases(alpha)
 
 with subtest("the kernel releases it when every process hangs, and they do not take it back"):
     second.pause()
@@ -135,6 +168,22 @@ with subtest("the kernel releases it when every process hangs, and they do not t
     second.resume()
     wait_for_cluster(hosts)
     wait_for_result("lan", FLOATING, 80)
+
+with subtest("it moves before a poweroff, and a UDP flow from the new holder continues"):
+    wait_for_leases(alpha)
+    send = f"echo | socat - UDP:{FLOATING}:80,sourceport={SOURCE_PORT} | grep lan"
+    second.wait_until_succeeds(send, timeout=MAX_WAIT)
+    first.shutdown()
+    assert holder() is second
+    second.wait_until_succeeds(send, timeout=MAX_WAIT)
+    first.start()
+    wait_for_cluster(hosts)
+
+with subtest("a host releases it before it sleeps, without the tap service"):
+    second.succeed("systemctl stop blixard-taps", "systemd-run --wait -p Requires=sleep.target -p After=sleep.target true")
+    assert second.name not in holders.now()
+    second.succeed("systemctl start blixard-taps blixard-fence")
+    wait_for_leases(alpha)
 
 with subtest("with manual failover, it outlasts its lease and waits for the operator"):
     of_lan["failover"] = "manual"

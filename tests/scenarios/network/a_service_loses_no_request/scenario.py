@@ -49,7 +49,7 @@ def wait_for_echoes():
 with subtest("connections to services survive the migration of their client and of their replica"):
     start_all()
     wait_for_cluster(hosts)
-    wait_for("the leases", lambda: status(alpha)["nodes"], lambda nodes: all(one["lease"] == "armed" for one in nodes))
+    wait_for_leases(alpha)
     wanted = manifest(alpha)
     wanted["vms"] = {name: tunnels.attached(hosts, name, spec) for name, spec in wanted["vms"].items()}
     ports = [{"address": FLOATING, "port": 80, "guestPort": FAST_PORT}, {"port": 8080, "guestPort": 80}]

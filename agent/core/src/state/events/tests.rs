@@ -43,7 +43,8 @@ pub fn every_change_has_an_event(state: &State, before: &State, index: u64) {
             let is_away = state.absent().get(&id) == Some(&Absence::Away);
             // The first boot report causes no event.
             let boot = before.node_named(name).and_then(|(_, node)| node.boot).and(node.boot);
-            Some((id, alive, is_away, node.availability, node.leaving, node.lease, node.raft.is_some(), boot))
+            let floating: Vec<_> = state.floating_on(id).map(|(address, _)| address).collect();
+            Some((id, alive, is_away, node.availability, node.leaving, node.lease, node.raft.is_some(), boot, floating))
         };
         let is_changed = of(state) != of(before);
         let recorded = events.iter().any(|(_, event)| {

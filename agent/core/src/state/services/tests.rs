@@ -4,10 +4,11 @@ use super::*;
 use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply};
 use crate::lease::failover_wait;
 use crate::manifest::VmSpec;
+use crate::network::{Endpoint, Tunnel};
 use crate::predict::forecast::{Drain, Forecast, drain_plan};
 use crate::state::tests::{Fixture, assert_refused, id, manifest, node_info, register, vm};
 use crate::state::{Assignment, InitialNode};
-use crate::types::{Availability, LeaseTerms};
+use crate::types::{Availability, LeaseTerms, TunnelKey};
 
 const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
 const INTERNAL: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 190);
@@ -138,6 +139,17 @@ fn conflicting_and_useless_services_are_refused() {
 }
 
 #[test]
+fn a_difference_names_only_what_changes_and_its_effect() {
+    let mut manual = service();
+    manual["failover"] = "manual".into();
+    let [before, after] = [service(), manual].map(|web| serde_json::from_value(json!({ "web": web })).unwrap());
+    assert_eq!(
+        crate::manifest::services::differences(&before, &after).next().unwrap().to_string(),
+        "change service web: automatic failover → manual failover; its floating address may move, which ends open connections"
+    );
+}
+
+#[test]
 fn a_drain_moves_the_floating_address_only_after_its_release() {
     let mut fixture = running(json!({ "web": service() }));
     let start = Forecast::new(fixture.state.clone(), fixture.index, fixture.later());
@@ -152,6 +164,20 @@ fn a_drain_moves_the_floating_address_only_after_its_release() {
     assert_eq!(holder(&fixture), Some(1));
     report(&mut fixture, 1, released);
     assert_eq!((holder(&fixture), predicted.state().holders()[&FLOATING].node), (Some(2), NodeId(2)));
+}
+
+#[test]
+fn an_address_leaves_for_a_broken_tunnel_only_if_its_holder_reaches_no_replica() {
+    let mut fixture = running(json!({ "web": service() }));
+    let faults = [2, 3].map(|peer| (NodeId(peer), PathFault::Blocked)).into();
+    let tunnel = Some(Box::new(Tunnel { endpoint: Endpoint { key: TunnelKey([1; 32]), port: 7425 }, faults }));
+    fixture.propose(register(1, NodeInfo { tunnel, ..fixture.state.node_info(NodeId(1)).unwrap().clone() }));
+    fixture.settle();
+    assert!(!fixture.state.holders()[&FLOATING].is_releasing);
+    let local = fixture.state.placed_on(NodeId(1)).find(|id| id.vm.as_str() == "web").unwrap().to_string();
+    fixture.report(&local, InstancePhase::Unready);
+    fixture.settle();
+    assert!(fixture.state.holders()[&FLOATING].is_releasing);
 }
 
 #[test]

@@ -30,7 +30,7 @@ pub enum Reservation {
 /// The addresses that no VM may have, even if a range contains them.
 pub struct ReservedAddresses<'a> {
     networks: &'a Networks,
-    pub(in crate::state) hosts: BTreeMap<IpAddr, NodeId>,
+    pub hosts: BTreeMap<IpAddr, NodeId>,
 }
 
 impl ReservedAddresses<'_> {

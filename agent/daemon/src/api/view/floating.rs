@@ -17,8 +17,14 @@ pub const NO_HOST: &str = "no-eligible-host";
 
 pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem> {
     let observed = observed_holder(state, address);
+    let is_detached =
+        observed.is_some_and(|node| unfit(state, node, address, &state.services()[vm]) == Some(Unfit::NotAttached));
     let journal = |host| format!("if this persists, see `journalctl -u blixard-taps -u blixard-fence` on {host}");
+    let owner = state.reserved_addresses().hosts.get(&address.into()).map(|node| state.name_of(*node));
     let (cause, hint) = match (state.holders().get(&address), observed) {
+        _ if owner.is_some() => {
+            (format!("is also configured on {}", owner?), "remove it there, or publish another address".to_owned())
+        }
         (Some(holder), _) if !state.is_alive(holder.node) => {
             let host = state.name_of(holder.node);
             let hint = match (holder.failover(), state.failover_state()) {
@@ -32,10 +38,7 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
             let host = state.name_of(holder.node);
             (format!("waits for {host} to release it"), journal(host))
         }
-        (Some(holder), Some(node)) if node == holder.node => match unfit(state, node, address, &state.services()[vm]) {
-            Some(Unfit::NotAttached) => without_host(state, vm, address),
-            _ => return None,
-        },
+        (Some(holder), Some(node)) if node == holder.node => is_detached.then(|| without_host(state, vm, address))?,
         (_, Some(node)) => (format!("is still on {}", state.name_of(node)), journal(state.name_of(node))),
         (Some(holder), None) => {
             (format!("is missing on {}", state.name_of(holder.node)), journal(state.name_of(holder.node)))
@@ -46,8 +49,25 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
         (None, None) => without_host(state, vm, address),
     };
     let message = format!("the floating address {address} of {vm} {cause}");
-    let problem = Problem::new(ProblemCode::FloatingAddressDown, Subject::Vm(vm.as_str()), message, hint);
-    Some(Problem { resource: address.to_string(), ..problem })
+    let code = if observed.is_some() && !is_detached {
+        ProblemCode::ServiceDegraded
+    } else {
+        ProblemCode::FloatingAddressDown
+    };
+    Some(Problem { resource: address.to_string(), ..Problem::new(code, Subject::Vm(vm.as_str()), message, hint) })
+}
+
+/// Returns a problem for each address that is no longer declared, and that its holder has not released.
+pub fn leftovers(state: &State) -> impl Iterator<Item = Problem> {
+    state.holders().iter().filter(|(address, _)| state.floating_service(**address).is_none()).map(
+        |(address, holder)| {
+            let host = state.name_of(holder.node);
+            let message = format!("{host} may still have the removed floating address {address}");
+            let hint = format!("do not reuse the address until {host} has released it or is powered off");
+            let problem = Problem::new(ProblemCode::ServiceDegraded, Subject::Host(&host), message, hint);
+            Problem { resource: address.to_string(), ..problem }
+        },
+    )
 }
 
 /// Returns the cause and the hint for an address that no host can hold.
@@ -72,7 +92,7 @@ const fn text(unfit: Unfit) -> &'static str {
         Unfit::Unreported => "no report from the tap service",
         Unfit::NotAttached => "not a free address of a connected subnet, or no forwarding",
         Unfit::NoLease => "no lease",
-        Unfit::TunnelBroken => "the tunnel does not work",
+        Unfit::TunnelBroken => "no working tunnel to a ready replica",
     }
 }
 

@@ -13,7 +13,7 @@ use super::{count, floating};
 
 pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
     let mut services = Vec::new();
-    let mut problems = Vec::new();
+    let mut problems: Vec<_> = floating::leftovers(state).collect();
     for (vm, service) in state.services() {
         let backends = state.backends(vm, service, &BTreeSet::new());
         let network = service.network.as_deref().and_then(|name| state.private_networks().get_key_value(name));

@@ -63,14 +63,15 @@ pub(super) struct Record {
 }
 
 pub(super) fn read() -> io::Result<Vec<Record>> {
-    let listing = run_tool(Command::new("nft").args(["--json", "list", "sets", "netdev"]), "")?;
+    // `list sets` would read the flows of all services too, which can take seconds.
+    let listing = run_tool(Command::new("nft").args(["--json", "list", "table", "netdev", "blixard"]), "")?;
     Ok(parse(&serde_json::from_str(&listing)?))
 }
 
 fn parse(listing: &Value) -> Vec<Record> {
     let mut records = Vec::new();
     let sets = listing["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]);
-    for set in sets.filter(|set| set["table"] == "blixard") {
+    for set in sets {
         let name = set["name"].as_str().unwrap_or_default();
         let Some(forgery) = Forgery::ALL.into_iter().find(|forgery| name.starts_with(forgery.set())) else { continue };
         records.extend(set["elem"].as_array().into_iter().flatten().filter_map(|element| {

@@ -70,8 +70,7 @@ impl HostFacts {
         if self.owns(ip) || routes::all().iter().any(|route| route.gateway == Some(ip)) {
             return None;
         }
-        self.links_to(ip)
-            .find(|link| link::attribute(link, "type") == Some(ETHERNET) && link::attribute(link, "carrier") == Some(1))
+        self.links_to(ip).find(|link| link::attribute(link, "type") == Some(ETHERNET) && link::is_connected(link))
     }
 
     pub fn forwarding_fault(&self, service: &Backends) -> Option<ServiceFault> {
