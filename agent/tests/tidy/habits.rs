@@ -100,6 +100,24 @@ fn sleeps(text: &str) -> bool {
             .any(|(at, word)| text[at + word.len()..].starts_with(|c: char| c.is_ascii_digit()))
 }
 
+/// A statement that borrows a watch channel twice. It deadlocks if a sender requests the lock in between.
+pub fn double_borrows(sources: &[Source]) -> Vec<String> {
+    let mut found = Vec::new();
+    for source in sources.iter().filter(|source| source.has_extension("rs")) {
+        let mut borrowed = BTreeSet::new();
+        for three in source.tokens().windows(3) {
+            match *three {
+                [(_, ";" | "fn" | "if"), ..] => borrowed.clear(),
+                [(line, name), (_, "."), (_, "borrow" | "borrow_and_update")] if !borrowed.insert(name) => {
+                    found.push(source.at(line, format!("`{name}` is borrowed twice in one statement")));
+                }
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
 /// Exceptions that nothing needs any more.
 fn unused(exceptions: &[(&str, &str)], needed: impl Fn(&str) -> bool) -> Vec<String> {
     let unneeded = exceptions.iter().filter(|(path, _)| !needed(path));
@@ -219,6 +237,12 @@ mod tests {
         assert_eq!(sleeping("tests/scenarios/lifecycle/a_vm_runs/scenario.py", "alpha.succeed(\"sleep 5\")"), 1);
         assert_eq!(sleeping("tests/prelude.py", "time.sleep(0.1)"), 0);
         assert!(sleeping_tests(&[]).len() == MAY_SLEEP.len(), "an exception for a file that doesn't sleep");
+    }
+
+    #[test]
+    fn a_second_borrow_in_one_statement_is_found() {
+        let codes = ["f(a.borrow().x, a.borrow().y);", "f(a.borrow().x, b.borrow().y); g(a.borrow().y);"];
+        assert_eq!(codes.map(|code| double_borrows(&of("a.rs", code)).len()), [1, 0]);
     }
 
     #[test]

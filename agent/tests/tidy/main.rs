@@ -25,6 +25,7 @@ const RULES: &[Rule] = &[
     habits::unexplained,
     habits::switched_off,
     habits::packed_bindings,
+    habits::double_borrows,
     layers::upward_imports,
     layers::runner_files,
     pages::lost_links,

@@ -103,7 +103,8 @@ pub fn start_reconciler<U: Units, F>(
         let HeldLease { no_fence, fence, policy, .. } = fences.borrow().clone();
         let understands = own.registered_level();
         let mut has = file_access::met(&own, &checked.borrow(), &run_dir, has_watchdog && fence >= FENCE_RESETS_SINCE);
-        has.extend(network.borrow().met_needs().filter(|_| understands >= blixard_core::network::SINCE));
+        let network = network.borrow().clone();
+        has.extend(network.met_needs().filter(|_| understands >= blixard_core::network::SINCE));
         let storage_ids = identify_storage(&own, &run_dir, &mut has);
         let fence = NodeInfo::fence_at(understands, fence);
         let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
@@ -121,8 +122,8 @@ pub fn start_reconciler<U: Units, F>(
             storage_ids,
             suspension: if understands >= SUSPENSION_SINCE { policy } else { SuspensionPolicy::default() },
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
-            tunnel: network.borrow().tunnel().filter(|_| understands >= blixard_core::network::SINCE),
-            services: network.borrow().services.clone().filter(|_| understands >= blixard_core::network::SINCE),
+            tunnel: network.tunnel().filter(|_| understands >= blixard_core::network::SINCE),
+            services: network.services.filter(|_| understands >= blixard_core::network::SINCE),
             ..offered.clone()
         };
         if detects_memory {
