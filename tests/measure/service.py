@@ -59,7 +59,7 @@ for guest in guests:
 alpha.succeed(f"ip -n api addr add {INTERNAL}/32 dev eth0")
 # The proxies get a port of their own, or they and the service would use up the same source ports.
 for name in ("lan", "api"):
-    start_haproxy(name, "bind :81\nmode http\nhttp-request return content-type text/plain string ok", f"ip netns exec {name}")
+    start_haproxy(name, "bind :81\nmode http\nhttp-request return status 200", f"ip netns exec {name}")
 start_haproxy("proxy", f"server api {ips['api']}:81", "ip netns exec proxy")
 start_haproxy("host", f"server lan {ips['lan']}:81")
 

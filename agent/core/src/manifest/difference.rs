@@ -119,12 +119,13 @@ impl fmt::Display for Difference {
                         })
                     }
                     [None, Some(after)] => write!(f, "add service {vm}: {}", after.without(None)),
-                    [_, None] => write!(f, "remove service {vm}"),
+                    [Some(before), None] => write!(f, "remove service {vm}: {}", before.without(None)),
+                    [None, None] => Ok(()),
                 }?;
                 let [had, has] =
                     both.each_ref().map(|one| one.as_ref().filter(|one| one.internal).map(|one| &one.network));
                 let is_new = has.is_some() && had != has;
-                f.write_str(if is_new { "; a running replica must restart to get the service's address" } else { "" })
+                f.write_str(if is_new { "; any running replica must restart to get the service's address" } else { "" })
             }
             Self::KeyAdded(node) => write!(f, "add the key of {node}"),
             Self::KeyRemoved(node) => write!(f, "remove the key of {node}"),

@@ -14,7 +14,7 @@ use super::mutations::Mutation;
 use super::world::{Backup, HostId, MILLISECOND, SECOND, World};
 
 /// Duration of the fault phase.
-const FAULT_DURATION: u64 = 70 * SECOND;
+const FAULT_DURATION: u64 = 90 * SECOND;
 /// Timeout for all declared VMs to run once the faults are healed.
 const RECOVERY_TIMEOUT: u64 = 60 * SECOND;
 /// Initial number of hosts.
@@ -42,7 +42,7 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
         world.run_for(pause);
         match world.random.below(10) {
             0..6 => inject_fault(&mut world),
-            6..8 => operator_action(&mut world),
+            6..8 => (0..2).for_each(|_| operator_action(&mut world)),
             _ => units(&mut world),
         }
         if has_recovery(seed) {
@@ -189,12 +189,12 @@ fn operator_action(world: &mut World) {
             Some(instance) => Command::Move { instance, to: node, abandon_volumes: false, force: false },
             None => return,
         },
-        9..11 => {
+        9..12 => {
             let all = [Availability::Active, Availability::Active, Availability::Cordoned, Availability::Draining];
             let availability = world.random.one_of(&all).unwrap();
             Command::SetAvailability { node, availability, abandon_volumes: false }
         }
-        11..16 => match confirmed(world) {
+        12..16 => match confirmed(world) {
             Some(node) => Command::ConfirmDead { node, abandon_volumes: false },
             None => return,
         },

@@ -53,7 +53,7 @@ fn failing_checks(
 #[test]
 fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     type Flaw = fn(&mut Host);
-    let flaws: [(&str, Severity, Flaw); 37] = [
+    let flaws: [(&str, Severity, Flaw); 38] = [
         ("clock", Warning, |host| host.clock_offset_ms = (2000, 2010)),
         ("clock", Fault, |host| host.clock_offset_ms = (-90_000, -89_990)),
         ("watchdog", Warning, |host| host.facts.wants_watchdog = false),

@@ -1,4 +1,4 @@
-"""The client of the scenarios about updates counts a request as lost when both replicas are down, and not when they are only slow."""
+"""The rig's client counts a request as lost when both replicas are down, and not when they are only slow."""
 
 from load import Load
 

@@ -121,7 +121,7 @@ with subtest("a guest keeps its address over TCP, other networks stay out, and d
              lambda counts: counts.get("api", 0) >= 3)
 
 with subtest("a service without a ready replica refuses its clients, and is a problem"):
-    api.succeed(f"nft 'table ip deaf {{ chain in {{ type filter hook input priority 0; tcp sport {SOURCE_PORT} drop; }}; }}'")
+    api.succeed(f"nft 'table deaf {{ chain in {{ type filter hook input priority 0; tcp sport {SOURCE_PORT} drop; }}; }}'")
     assert result("192.168.1.2", 8080, SOURCE_PORT) == "TimeoutError"
     alpha.succeed("systemctl stop api-TCP4-LISTEN")
     assert "api has no ready replica" in wait_for_problem(alpha, "service-unavailable")["message"]

@@ -127,7 +127,11 @@ for operation in (update, drain, reboot):
         outer.end()
         moves = [at for at, names in holders.changes if at > began and names]
         print(f"    from a guest: {succeeded - before} succeeded, {lost} lost; from the LAN: {outer.succeeded} succeeded,"
-              f" {len(outer.lost)} open in {len(moves)} moves of the address, the slowest took {outer.slowest:.2f} s", flush=True)
-        assert lost == 0 and len(outer.lost) <= len(moves), (outer.lost, moves)
-        assert all(any(start - 1 < at < end + 1 for at in moves) for start, end in outer.lost), (outer.lost, moves)
+              f" {len(outer.lost)} open in {len(moves)} moves of the address, slowest {outer.slowest:.2f} s", flush=True)
+        assert lost == 0
+        # Each move may end the one request that is open.
+        for start, end in outer.lost:
+            causes = [at for at in moves if start - 1 < at < end + 1]
+            assert causes, (outer.lost, moves)
+            moves.remove(causes[0])
 holders.check()

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::{Command, ShutdownStep};
 use crate::schedule::Clock;
+use crate::service::floating::Decision;
 use crate::state::{EpochPhase, Shutdown, ShutdownPhase, State};
 use crate::types::{InstanceId, NodeId, Timestamp, VmName};
 
@@ -21,7 +22,17 @@ const MAX_STOPS: usize = 1000;
 pub fn next(state: &State, clock: Clock) -> Option<Command> {
     let shutdown = state.shutdown()?;
     let step = match shutdown.phase {
-        ShutdownPhase::Stopping => stop(state, shutdown, clock),
+        ShutdownPhase::Stopping => {
+            let step = stop(state, shutdown, clock);
+            let mut held = state.holders().iter().filter(|(_, holder)| state.is_alive(holder.node)).peekable();
+            let has_time = clock.elapsed_ms(shutdown.began) < u64::from(shutdown.timeout_seconds) * 1000 / 2;
+            // A floating address would otherwise wait for its holder to boot again.
+            if step == Some(ShutdownStep::PowerOff) && has_time && held.peek().is_some() {
+                let (&address, holder) = held.find(|(_, holder)| !holder.is_releasing)?;
+                return Some(Command::DecideFloating { address, decision: Decision::Release(holder.attempt) });
+            }
+            step
+        }
         ShutdownPhase::PoweringOff => None,
         ShutdownPhase::Starting { since } => may_start(state, shutdown, since, clock).then_some(ShutdownStep::Finish),
     };

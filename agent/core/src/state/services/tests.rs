@@ -1,14 +1,15 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply};
+use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep};
 use crate::lease::failover_wait;
 use crate::manifest::VmSpec;
 use crate::network::{Endpoint, Tunnel};
 use crate::predict::forecast::{Drain, Forecast, drain_plan};
+use crate::schedule::maintenance::shutdown;
 use crate::state::tests::{Fixture, assert_refused, id, manifest, node_info, register, vm};
 use crate::state::{Assignment, InitialNode};
-use crate::types::{Availability, LeaseTerms, TunnelKey};
+use crate::types::{Availability, LeaseTerms, Timestamp, TunnelKey};
 
 const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
 const INTERNAL: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 190);
@@ -178,6 +179,23 @@ fn an_address_leaves_for_a_broken_tunnel_only_if_its_holder_reaches_no_replica()
     fixture.report(&local, InstancePhase::Unready);
     fixture.settle();
     assert!(fixture.state.holders()[&FLOATING].is_releasing);
+}
+
+#[test]
+fn a_cluster_shutdown_waits_for_the_release_for_half_of_its_timeout() {
+    let mut fixture = running(json!({ "web": service() }));
+    fixture.propose(Command::BeginShutdown { timeout_seconds: 1000 });
+    let began = fixture.state.shutdown().unwrap().began;
+    let next =
+        |fixture: &Fixture, seconds: u64| shutdown::next(&fixture.state, Timestamp(began.0 + seconds * 1000).into());
+    fixture.decide(next(&fixture, 1).unwrap());
+    for instance in ["api-0", "web-0", "web-1", "web-2"] {
+        fixture.report(instance, InstancePhase::Stopped);
+    }
+    fixture.decide(next(&fixture, 2).unwrap());
+    assert!(fixture.state.holders()[&FLOATING].is_releasing);
+    let power_off = Command::StepShutdown { began, step: ShutdownStep::PowerOff };
+    assert_eq!([499, 500].map(|seconds| next(&fixture, seconds)), [None, Some(power_off)]);
 }
 
 #[test]

@@ -43,8 +43,11 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
         (Some(holder), None) => {
             (format!("is missing on {}", state.name_of(holder.node)), journal(state.name_of(holder.node)))
         }
+        (None, None) if !state.absent().is_empty() => {
+            ("may still be on an absent host".to_owned(), "rejoin or remove the absent hosts".to_owned())
+        }
         (None, None) if successor(state, address, None).is_some() => {
-            ("has no host yet".to_owned(), "wait; it gets none while hosts are absent or shutting down".to_owned())
+            ("has no host yet".to_owned(), "wait; it gets none while the cluster shuts down or starts".to_owned())
         }
         (None, None) => without_host(state, vm, address),
     };
