@@ -128,7 +128,7 @@ pub async fn run(
 }
 
 /// Connects to the first of these addresses that accepts. Those that do not respond are tried again with more time for
-/// each, until `timeout` has passed or the first address has refused. That refusal shows that the guest is not slow.
+/// each, until `timeout` has passed.
 ///
 /// # Errors
 /// The error of the first address, which is the most likely to be correct.
@@ -137,7 +137,7 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
     let mut attempt = FIRST_ATTEMPT_TIMEOUT;
     let mut remaining: Vec<_> = addresses.iter().copied().enumerate().collect();
     let mut first_error = None;
-    while !remaining.is_empty() && first_error.as_ref().map(io::Error::kind) != Some(io::ErrorKind::ConnectionRefused) {
+    while !remaining.is_empty() {
         let share = timeout.saturating_sub(began.elapsed()) / u32::try_from(remaining.len()).unwrap_or(u32::MAX);
         // The last attempt gets all remaining time, so that it is never shorter than the one before.
         let is_last = share < attempt * 5 / 2;
