@@ -294,9 +294,9 @@ impl State {
             nodes.extend(self.nodes.keys());
         }
         if self.may_change_directories(&dirty) {
-            nodes.extend(self.nodes.iter().filter(|(_, node)| node.raft.is_none()).map(|(id, _)| id));
-        }
-        if dirty.endpoints || !dirty.node_liveness.is_empty() {
+            // A server reads its directory from the state. Only its delayed stops need a notification.
+            let is_manifest = !dirty.manifests.is_empty();
+            nodes.extend(self.nodes.iter().filter(|(_, node)| is_manifest || node.raft.is_none()).map(|(id, _)| id));
             nodes.extend(self.departures().map(|(node, _)| node));
         }
         // The target of a move keeps its copy while the primary is unreachable.

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep};
+use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep};
 use crate::lease::failover_wait;
 use crate::manifest::VmSpec;
 use crate::network::{Endpoint, Tunnel};
@@ -9,7 +9,7 @@ use crate::predict::forecast::{Drain, Forecast, drain_plan};
 use crate::schedule::maintenance::shutdown;
 use crate::state::tests::{Fixture, assert_refused, id, manifest, node_info, register, vm};
 use crate::state::{Assignment, InitialNode};
-use crate::types::{Availability, LeaseTerms, Timestamp, TunnelKey};
+use crate::types::{Availability, LeaseTerms, Term, Timestamp, TunnelKey};
 
 const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
 const INTERNAL: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 190);
@@ -18,14 +18,18 @@ fn service() -> Value {
     json!({ "network": "back", "internal": true, "publish": [{ "address": FLOATING, "port": 80, "guestPort": 80 }] })
 }
 
-fn offer(fixture: &mut Fixture, web: VmSpec, services: Value) -> Reply {
+fn declaration(web: VmSpec, services: Value) -> Command {
     let mut manifest = manifest(&[]);
     for (name, spec) in [("web", web), ("api", vm("api", 1))] {
         manifest.vms.insert(name.parse().unwrap(), VmSpec { addresses: vec!["back".to_owned()], ..spec });
     }
     manifest.private_networks = serde_json::from_value(json!({ "back": { "subnet": "10.80.0.0/24" } })).unwrap();
     manifest.services = serde_json::from_value(services).unwrap();
-    let reply = fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) });
+    Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) }
+}
+
+fn offer(fixture: &mut Fixture, web: VmSpec, services: Value) -> Reply {
+    let reply = fixture.propose(declaration(web, services));
     fixture.settle();
     reply
 }
@@ -92,6 +96,19 @@ fn an_update_and_a_scale_down_wait_for_all_reachable_hosts() {
         assert!(!assigned(&fixture, host.0).stop_delays(host)[&leaving].is_confirmed);
         fixture.decide(Command::SetNodeAlive { node: NodeId(late), alive: false });
         assert!(assigned(&fixture, host.0).stop_delays(host)[&leaving].is_confirmed);
+    }
+}
+
+#[test]
+fn a_host_that_delays_a_stop_is_notified_when_the_service_changes_or_is_removed() {
+    let published = |seconds| json!({ "web": { "network": "back", "publish": [{ "port": 80, "guestPort": 80 }], "leaveSeconds": seconds } });
+    for services in [published(2), json!({})] {
+        let mut fixture = running(published(300));
+        fixture.propose(Command::Restart { instance: id("web-1"), force: false });
+        let host = fixture.placement("web-1").filter(|placement| placement.stopping).unwrap().node;
+        let command = declaration(vm("web", 3), services);
+        let entry = Entry { at: fixture.later(), decided_in: None, request: None, command };
+        assert!(fixture.state.apply(fixture.index + 1, Term(1), &entry).nodes.contains(&host));
     }
 }
 
