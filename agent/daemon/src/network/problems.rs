@@ -59,6 +59,12 @@ fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
             format!("br_netfilter drops the connections that it forwards to other hosts on {bridge}"),
             format!("{}; or give {vm} a private network", sysctl("net.bridge.bridge-nf-call-iptables=0")),
         ),
+        ServiceFault::Unresponsive(replica) => (
+            format!("the ready replica at {replica} does not respond"),
+            format!(
+                "open that port in the guest's firewall; if it is open, run `blixard doctor`, and check the path from {host}"
+            ),
+        ),
         ServiceFault::PortInUse(port) => (
             format!("another program listens on port {}/{}", port.port, port.protocol),
             format!("publish another port, or stop that program; `ss -lnp sport = {}` on {host} names it", port.port),

@@ -33,7 +33,7 @@ impl Filter {
         // A new table has no records.
         if self.table.is_installed() && (!self.table.has(&body) || self.read_at.elapsed() >= POLL_INTERVAL) {
             self.read_at = Instant::now();
-            records = attempts::read();
+            records = attempts::read(&self.table);
         }
         let seen = records.inspect_err(|error| eprintln!("blixard gate: cannot list the forged packets: {error}"));
         attempts::update(&mut self.attempts, &seen.unwrap_or_default(), directory, ports, boot_time::now());

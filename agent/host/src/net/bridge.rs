@@ -180,7 +180,7 @@ impl Service<'_> {
         if self.verified_at.elapsed() >= exchange::POLL_INTERVAL {
             self.verified_at = Instant::now();
             self.private.dns.verify(directory);
-            _ = self.errors.record("count the connections of services", self.services.count_connections());
+            _ = self.errors.record("count the connections of services", self.services.poll());
         }
         let created = self.errors.record("set up the private networks", self.private.sync(directory));
         let networks = directory.networks.keys().map(|name| (name.clone(), created.clone()));

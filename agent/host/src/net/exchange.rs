@@ -1,6 +1,7 @@
 //! The two files through which the agent and the tap service communicate. Either works while the other is down.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub enum ServiceFault {
     BridgeNetfilter(String),
     /// A program of the host listens on it.
     PortInUse(PublishedPort),
+    /// This port of a ready replica has not responded to the latest connections.
+    Unresponsive(SocketAddrV4),
 }
 
 impl Status {

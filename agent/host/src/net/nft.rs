@@ -5,6 +5,7 @@ use std::io;
 use std::process::Command;
 
 use blixard_sys::program::run_tool;
+use serde_json::Value;
 
 /// What a change of a table's rules does to its sets and counters.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,6 +63,19 @@ impl Table {
         }
     }
 
+    /// Returns the elements of the table's dynamic sets, each with the name of its set.
+    ///
+    /// `nft list sets` would read those of all other tables too, which takes seconds with many flows.
+    pub fn elements(&self) -> io::Result<Vec<(String, Value)>> {
+        let mut elements = Vec::new();
+        for set in objects("set", &["list", "table", self.name])? {
+            let name = set["name"].as_str().unwrap_or_default();
+            let own = set["elem"].as_array().into_iter().flatten().filter_map(|element| element.get("elem"));
+            elements.extend(own.map(|element| (name.to_owned(), element.clone())));
+        }
+        Ok(elements)
+    }
+
     /// Omits the comments, in which nftables counts the elements of sets.
     fn list(&self) -> io::Result<String> {
         let listing = list(&["table", self.name])?;
@@ -79,6 +93,19 @@ fn has_all_verdicts(listing: &str, body: &str) -> bool {
 /// Returns the output of `nft list`, without the elements of named sets and the values of counters.
 pub fn list(object: &[&str]) -> io::Result<String> {
     run_tool(Command::new("nft").args(["--terse", "--stateless", "list"]).args(object), "")
+}
+
+/// Returns the name and the packets of each counter in the tables with this name, which has no family.
+pub fn counters(table: &str) -> io::Result<Vec<(String, u64)>> {
+    let all = objects("counter", &["--terse", "list", "counters"])?;
+    let own = all.iter().filter(|counter| counter["table"] == table);
+    Ok(own.filter_map(|counter| Some((counter["name"].as_str()?.to_owned(), counter["packets"].as_u64()?))).collect())
+}
+
+/// Returns the objects of one kind that a command lists.
+fn objects(kind: &str, command: &[&str]) -> io::Result<Vec<Value>> {
+    let listing: Value = serde_json::from_str(&run_tool(Command::new("nft").arg("--json").args(command), "")?)?;
+    Ok(listing["nftables"].as_array().into_iter().flatten().filter_map(|object| object.get(kind).cloned()).collect())
 }
 
 /// Returns an anonymous set or map, or `None` without elements.

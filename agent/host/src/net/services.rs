@@ -10,24 +10,23 @@ mod floating;
 mod frontend;
 mod host_facts;
 mod nat;
+mod responses;
 mod stale_flows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
-use std::process::Command;
 
 use blixard_core::network::Directory;
 use blixard_core::service::{ServiceDirectory, ServiceReport};
 use blixard_core::types::VmName;
-use blixard_sys::program::run_tool;
 pub use floating::LABEL as FLOATING_LABEL;
 use frontend::Frontend;
 use host_facts::HostFacts;
-use serde_json::Value;
+use responses::Responses;
 
 use super::exchange::{ServiceFault, Status};
-use super::nft::{OnChange, Table};
+use super::nft::{self, OnChange, Table};
 use crate::run_dir::RunDir;
 
 /// A service's counter has this prefix, because the name of a VM may be a keyword of nftables.
@@ -36,6 +35,7 @@ const COUNTER_PREFIX: &str = "vm-";
 pub struct Services {
     direct: Table,
     nat: Table,
+    responses: Responses,
     floating: floating::Floating,
     /// The frontends and the floating addresses at the last removal of stale flows.
     frontends: Vec<Frontend>,
@@ -48,6 +48,7 @@ impl Services {
         Self {
             direct: Table::new("netdev blixard-services", OnChange::Keep),
             nat: Table::new("ip blixard-services", OnChange::Keep),
+            responses: Responses::new(),
             floating: floating::Floating::new(run_dir),
             frontends: Vec::new(),
             held: BTreeSet::new(),
@@ -58,6 +59,7 @@ impl Services {
     pub fn verify(&mut self) {
         self.direct.verify();
         self.nat.verify();
+        self.responses.table.verify();
     }
 
     /// Applies `directory`, and adds the result to `status`, which has that of the private networks.
@@ -84,7 +86,10 @@ impl Services {
                 report.attached.extend(attached);
             }
             let taken = service.settings.publish.iter().copied().find(|port| host.listens_on(*port));
-            status.service_faults.extend(fault.or(taken.map(ServiceFault::PortInUse)).map(|fault| (vm.clone(), fault)));
+            let unresponsive =
+                frontends.iter().filter(|one| one.vm == *vm).find_map(|one| self.responses.unresponsive(one));
+            let fault = fault.or(taken.map(ServiceFault::PortInUse)).or(unresponsive.map(ServiceFault::Unresponsive));
+            status.service_faults.extend(fault.map(|fault| (vm.clone(), fault)));
             status.connections.extend(self.connections.get(vm).map(|count| (vm.clone(), *count)));
         }
         if installed.is_ok() {
@@ -98,23 +103,19 @@ impl Services {
             self.frontends = frontends;
             self.held = report.held;
         }
-        held
+        held.and(self.responses.sync(&self.frontends))
     }
 
-    pub fn count_connections(&mut self) -> io::Result<()> {
+    /// Reads what the rules have counted.
+    pub fn poll(&mut self) -> io::Result<()> {
         self.connections.clear();
-        if self.frontends.is_empty() {
-            return Ok(());
-        }
-        let listing = run_tool(Command::new("nft").args(["--json", "--terse", "list", "counters"]), "")?;
-        let listing: Value = serde_json::from_str(&listing)?;
-        let counters = listing["nftables"].as_array().into_iter().flatten().map(|object| &object["counter"]);
-        for counter in counters.filter(|counter| counter["table"] == "blixard-services") {
-            if let Some(vm) = counter["name"].as_str().and_then(|name| name.strip_prefix(COUNTER_PREFIX)?.parse().ok())
-            {
-                *self.connections.entry(vm).or_default() += counter["packets"].as_u64().unwrap_or_default();
+        if !self.frontends.is_empty() {
+            for (name, packets) in nft::counters("blixard-services")? {
+                if let Some(vm) = name.strip_prefix(COUNTER_PREFIX).and_then(|vm| vm.parse().ok()) {
+                    *self.connections.entry(vm).or_default() += packets;
+                }
             }
         }
-        Ok(())
+        self.responses.read()
     }
 }

@@ -104,10 +104,15 @@ with subtest("a UDP flow follows a change of its port, which restarts no VM"):
     flow.connect(("192.168.1.3", 8080))
     wait_for("a response", datagram, "lan".__eq__)
     runs = [process(alpha, f"{vm}-0") for vm in ("lan", "api")]
-    of_api["publish"] = [on_hosts, of_lan["publish"].pop()]
+    of_api["publish"] = [on_hosts, of_lan["publish"].pop(), {"port": 81, "guestPort": 81}]
     apply(alpha, wanted)
     wait_for("the other VM", datagram, "api".__eq__)
     assert runs == [process(alpha, f"{vm}-0") for vm in ("lan", "api")]
+    # This client gets no response, which is reported in the meantime.
+    gamma.succeed("nft insert rule inet strict forward tcp dport 81 drop")
+    waiting = socket.socket()
+    waiting.setblocking(False)
+    waiting.connect_ex(("192.168.1.3", 81))
 
 with subtest("a guest keeps its address over TCP, other networks stay out, and deleted rules return"):
     api.succeed("ip addr add 10.80.0.190/32 dev eth0 && ip neigh flush all")
@@ -119,6 +124,10 @@ with subtest("a guest keeps its address over TCP, other networks stay out, and d
     assert "api.back.internal (10.80.0.190)" in alpha.succeed("blixard vm show api")
     wait_for("the counters", lambda: json.loads(beta.succeed("cat /run/blixard/network-status.json"))["connections"],
              lambda counts: counts.get("api", 0) >= 3)
+
+with subtest("status reports connections that a host's firewall drops"):
+    wait_for_message(f"gamma cannot forward all connections of the service api: the ready replica at {api.ip}:81")
+    assert str(status(alpha)["problems"]).count("does not respond") == 1
 
 with subtest("a service without a ready replica refuses its clients, and is a problem"):
     api.succeed(f"nft 'table deaf {{ chain in {{ type filter hook input priority 0; tcp sport {SOURCE_PORT} drop; }}; }}'")

@@ -2,16 +2,14 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::process::Command;
 use std::time::Duration;
 
 use blixard_core::network::Directory;
 use blixard_core::types::{BootTime, InstanceId};
-use blixard_sys::program::run_tool;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::rules::Policy;
+use crate::net::nft::Table;
 use crate::net::port::{Port, Segment};
 
 /// How long an attempt is reported after its last packet, unless the VM stops.
@@ -62,29 +60,17 @@ pub(super) struct Record {
     ip: IpAddr,
 }
 
-pub(super) fn read() -> io::Result<Vec<Record>> {
-    // `list sets` would read the flows of all services too, which can take seconds.
-    let listing = run_tool(Command::new("nft").args(["--json", "list", "table", "netdev", "blixard"]), "")?;
-    Ok(parse(&serde_json::from_str(&listing)?))
-}
-
-fn parse(listing: &Value) -> Vec<Record> {
-    let mut records = Vec::new();
-    let sets = listing["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]);
-    for set in sets {
-        let name = set["name"].as_str().unwrap_or_default();
-        let Some(forgery) = Forgery::ALL.into_iter().find(|forgery| name.starts_with(forgery.set())) else { continue };
-        records.extend(set["elem"].as_array().into_iter().flatten().filter_map(|element| {
+pub(super) fn read(table: &Table) -> io::Result<Vec<Record>> {
+    let records = table.elements()?.into_iter().filter_map(|(set, element)| {
+        let key = &element["val"]["concat"];
+        Some(Record {
+            forgery: Forgery::ALL.into_iter().find(|forgery| set.starts_with(forgery.set()))?,
             // nftables shows the index of an existing link as its name.
-            let key = &element["elem"]["val"]["concat"];
-            Some(Record {
-                tap_index: crate::net::link::index(key[0].as_str()?)?,
-                forgery,
-                ip: key[1].as_str()?.parse().ok()?,
-            })
-        }));
-    }
-    records
+            tap_index: crate::net::link::index(key[0].as_str()?)?,
+            ip: key[1].as_str()?.parse().ok()?,
+        })
+    });
+    Ok(records.collect())
 }
 
 /// Adds the `records` to the `known` attempts, and removes those that are over or allowed by now.
