@@ -10,6 +10,7 @@
     ./host/directory-shares.nix
     ./host/disabled.nix
     ./host/firewall.nix
+    ./cluster/firewalls.nix
     ./host/forwarding.nix
     ./cluster/images.nix
     ./host/interface-names.nix

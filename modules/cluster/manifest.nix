@@ -304,6 +304,7 @@ in
             cluster = filterAttrs (_: value: value != null) (cfg.cluster // { inherit scheduling; });
             vms = mapAttrs (_: vm: entry vm // optional vm // settings vm) cfg.vms;
           }
+          // cfg.rendered.firewalls
           // filterAttrs (_: value: value != { }) {
             inherit (cfg.rendered)
               antiSpoofing

@@ -69,9 +69,9 @@ in
         }
       ];
       description = ''
-        Ports at which anyone who reaches the hosts reaches the ready replicas, regardless of the hosts' firewalls. The
-        replica sees a host's address instead of the client's. It does not require {option}`service.enable`, and a change
-        restarts no VM.
+        Ports at which anyone who reaches the hosts reaches the ready replicas, regardless of the hosts' firewalls.
+        {option}`firewall.allow` restricts the clients. The replica sees a host's address instead of the client's. It does
+        not require {option}`service.enable`, and a change restarts no VM.
       '';
     };
     leaveSeconds = mkOption {

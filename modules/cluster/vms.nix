@@ -60,6 +60,7 @@ let
       imports = [
         ./vm-checks.nix
         ./vm-devices.nix
+        ./vm-firewall.nix
         ./vm-image.nix
         ./vm-migration.nix
         ./vm-placement.nix

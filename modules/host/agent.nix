@@ -55,7 +55,10 @@ let
   ofManifest = {
     inherit (options.services.blixard) networks nodes;
   }
-  // lib.mapAttrs' (name: lib.nameValuePair "cluster.${name}") options.services.blixard.cluster;
+  // lib.mapAttrs' (name: lib.nameValuePair "cluster.${name}") options.services.blixard.cluster
+  // lib.mapAttrs' (
+    name: lib.nameValuePair "defaultDeny.${name}"
+  ) options.services.blixard.defaultDeny;
   stated =
     lib.attrNames (lib.filterAttrs (_: isStated) ofManifest) ++ lib.optional (cfg.vms != null) "vms";
   hasFile = isStated options.services.blixard.manifestFile && cfg.manifestFile != null;

@@ -1,4 +1,4 @@
-# IPv4 forwarding, which private networks and published ports need, and the settings that would break it.
+# IPv4 forwarding, which private networks and published ports need, and the host's settings that would break them or VMs' firewalls.
 {
   config,
   lib,
@@ -9,6 +9,8 @@ let
   inherit (lib) optional;
   inherit (config.networking) firewall hostName nftables;
   cfg = config.services.blixard;
+  forwards = cfg.tunnel.enable || cfg.rendered.services != { };
+  hasFirewalls = cfg.rendered.firewalls != { };
   users = if cfg.tunnel.enable then "private networks" else "published ports";
 
   disablesForwarding =
@@ -27,28 +29,32 @@ let
         "net.ipv4.ip_forward"
       ];
   refusals =
-    optional (nftables.enable && nftables.flushRuleset) ''
-      each reload of nftables would remove the rules of ${users} for a moment.
+    optional ((forwards || hasFirewalls) && nftables.enable && nftables.flushRuleset) ''
+      each reload of nftables would remove the rules of ${
+        if hasFirewalls then "the VMs' firewalls" else users
+      } for a moment.
       Set networking.nftables.flushRuleset = false.
     ''
-    ++ optional (firewall.enable && firewall.backend or null == "firewalld") ''
+    ++ optional (forwards && firewall.enable && firewall.backend or null == "firewalld") ''
       firewalld would block ${users}.
       Set networking.firewall.backend to "nftables" or "iptables".
     ''
     ++ map (key: ''
       ${key} is off, which breaks ${users}.
       Remove it from boot.kernel.sysctl.
-    '') disablesForwarding;
+    '') (lib.optionals forwards disablesForwarding);
 in
 {
   config = lib.optionalAttrs (options ? boot) (
-    lib.mkIf (cfg.enable && (cfg.tunnel.enable || cfg.rendered.services != { })) {
+    lib.mkIf cfg.enable {
       assertions = map (text: {
         assertion = false;
         message = "services.blixard on ${hostName}: ${text}";
       }) refusals;
       # Stronger than the default of NixOS, and weaker than a user's setting.
-      boot.kernel.sysctl."net.ipv4.conf.all.forwarding" = lib.mkOverride 900 true;
+      boot.kernel.sysctl = lib.mkIf forwards {
+        "net.ipv4.conf.all.forwarding" = lib.mkOverride 900 true;
+      };
     }
   );
 }

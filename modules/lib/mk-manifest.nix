@@ -21,6 +21,7 @@ let
       modules = modules ++ [
         (pkgs.path + "/nixos/modules/misc/assertions.nix")
         ../cluster/assertions.nix
+        ../cluster/firewalls.nix
         ../cluster/images.nix
         ../cluster/manifest.nix
         ../cluster/migration.nix
@@ -53,6 +54,7 @@ if failed == [ ] then
     // {
       inherit (config) warnings;
       inherit (config.services.blixard.rendered)
+        firewalls
         needs
         privateNetworks
         renamedInterfaces

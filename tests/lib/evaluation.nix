@@ -14,6 +14,7 @@ in
 builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   guest-module = ./guest-module.nix;
   private-networks = ./private-networks.nix;
+  vm-firewalls = ./vm-firewalls.nix;
   services = ./services.nix;
   refusals = ./refusals.nix;
   released-guests = ../released/guests.nix;

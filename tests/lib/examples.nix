@@ -16,6 +16,7 @@ let
     ../../docs/how-to/notify-a-chat.md
     ../../docs/how-to/provide-secrets-and-files.md
     ../../docs/how-to/publish-services.md
+    ../../docs/how-to/restrict-vms.md
     ../../docs/how-to/run-vms.md
     ../../docs/how-to/share-host-resources.md
     ../../docs/how-to/store-fewer-runners.md

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import manifests
 import tunnels
-from stand_ins import StandIn
+from stand_ins import StandIn, make_room
 
 INSTANCES = int(os.environ.get("BLIXARD_INSTANCES", "1000"))
 ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "9"))
@@ -19,10 +19,7 @@ def wait_for_name(host, name):
 time_limit(1800)
 tunnels.prepare(machines)
 manifests.remove(machines)
-for host in machines:
-    config = host.root / "etc/blixard/config.toml"
-    text = config.read_text().replace("cpus = 8", "cpus = 512")
-    config.write_text(text.replace("memory_mib = 2048", "memory_mib = 262144"))
+make_room(machines)
 start_all()
 wait_for_cluster(machines)
 idle = StandIn(machines, "idle", "back")

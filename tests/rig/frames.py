@@ -1,13 +1,15 @@
-"""Builds Ethernet frames, and finds out which of them a guest can get onto its bridge."""
+"""Builds Ethernet frames, and finds out which of them a guest can get onto its bridge, or to another guest."""
 
 import ipaddress
 import secrets
+import socket
 import struct
 
 from stand_ins import StandIn
 
 IPV4, ARP, VLAN, IPV6 = 0x0800, 0x0806, 0x8100, 0x86DD
-UDP, ICMPV6 = 17, 58
+TCP, UDP, ROUTING, FRAGMENT, ICMPV6, OPTIONS = 6, 17, 43, 44, 58, 60
+ALL_PROTOCOLS = 3
 ROUTER_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT = 134, 135, 136
 
 
@@ -24,14 +26,22 @@ def arp(mac: str, ip: str, claimed_mac: str | None = None) -> bytes:
     return _ethernet(mac, ARP) + bytes.fromhex("0001080006040001") + sender + bytes(6) + _bytes("192.0.2.9")
 
 
+def ipv4(mac: str, addresses: tuple[str, str], protocol: int, payload: bytes, fragment: int = 0) -> bytes:
+    header = struct.pack("!BBHIBBH", 0x45, 0, 20 + len(payload), fragment, 64, protocol, 0)
+    return _ethernet(mac, IPV4) + header + b"".join(map(_bytes, addresses)) + payload
+
+
+def ipv6(mac: str, addresses: tuple[str, str], protocol: int, payload: bytes) -> bytes:
+    header = struct.pack("!IHBB", 6 << 28, len(payload), protocol, 255)
+    return _ethernet(mac, IPV6) + header + b"".join(map(_bytes, addresses)) + payload
+
+
 def udp(mac: str, ip: str, ports: tuple[int, int] = (9, 9)) -> bytes:
-    header = struct.pack("!BBHIBBH", 0x45, 0, 28, 0, 64, UDP, 0) + _bytes(ip) + _bytes("255.255.255.255")
-    return _ethernet(mac, IPV4) + header + struct.pack("!HHHH", *ports, 8, 0)
+    return ipv4(mac, (ip, "255.255.255.255"), UDP, struct.pack("!HHHH", *ports, 8, 0))
 
 
 def ndp(mac: str, kind: int, source: str = "fe80::9", target: str = "fe80::8") -> bytes:
-    header = struct.pack("!IHBB", 6 << 28, 24, ICMPV6, 255) + _bytes(source) + _bytes("ff02::1")
-    return _ethernet(mac, IPV6) + header + bytes([kind]) + bytes(7) + _bytes(target)
+    return ipv6(mac, (source, "ff02::1"), ICMPV6, bytes([kind]) + bytes(7) + _bytes(target))
 
 
 def tagged(frame: bytes) -> bytes:
@@ -53,3 +63,17 @@ def passed(guest: StandIn, frames: dict[str, bytes]) -> set[str]:
     guest.send([_bytes(marks[name]) + frame[6:] for name, frame in (frames | {"last": arp(guest.mac, "0.0.0.0")}).items()])
     listing = guest.host.wait_until_succeeds(f"nft list set bridge witness seen | grep -z {marks['last']} | tr -d '\\0'")
     return {name for name in frames if marks[name] in listing}
+
+
+def delivered(sender: StandIn, receiver: StandIn, frames: dict[str, bytes], timeout: float) -> set[str]:
+    """Returns the names of the frames that reach a guest on the same host. br_netfilter would remove their marks."""
+    mark = secrets.token_bytes(8)
+    names: set[str] = set()
+    with (sender.open_socket(socket.AF_PACKET, socket.SOCK_RAW) as out,
+          receiver.open_socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ALL_PROTOCOLS)) as listener):
+        listener.settimeout(timeout)
+        for name, frame in (frames | {"last": arp(sender.mac, "0.0.0.0")}).items():
+            out.sendto(_bytes(receiver.mac) + frame[6:] + mark + name.encode(), ("eth0", 0))
+        while "last" not in names:
+            names.add(listener.recv(2000).partition(mark)[2].decode())
+    return names - {"last", ""}

@@ -12,7 +12,7 @@ from load import REQUEST_TIMEOUT
 
 FLOATING = "192.168.1.80"
 # NixOS does not load br_netfilter by default, and the module enables forwarding.
-SYSCTLS = "sysctl -q -e net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=0"
+SYSCTLS = "sysctl -q -e net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0"
 POLL_INTERVAL = 0.05
 
 

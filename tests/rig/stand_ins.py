@@ -1,9 +1,14 @@
 """VMs whose guest is a network namespace behind their tap. They boot at once, and can send any frame."""
 
+import ctypes
 import itertools
 import shlex
+import socket
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+from host import Host
 from machine import BaseMachine
 
 NUMBERS = itertools.count(1)
@@ -24,7 +29,8 @@ class StandIn:
         self.mac = f"02:00:00:00:02:{next(NUMBERS):02x}"
         self.host = hosts[0]
         self.ip = ""
-        files = {"bin/microvm-run": "#!/bin/sh\nexec sleep infinity", "share/microvm/tap-interfaces": f"vm-{name}"}
+        files = {"bin/microvm-run": f"#!/bin/sh\nexec sleep infinity # mac={self.mac}",
+                 "share/microvm/tap-interfaces": f"vm-{name}"}
         if network:
             files["bin/blixard-addresses"] = f"#: {self.mac} vm-{name}"
             fields["addresses"] = [network]
@@ -60,9 +66,24 @@ class StandIn:
     def succeed(self, command: str) -> str:
         return self.host.succeed(self.inside(command))
 
+    def open_socket(self, family: int, kind: int, protocol: int = 0) -> socket.socket:
+        """Returns a socket of the guest, for the rig's own use."""
+        assert isinstance(self.host, Host)
+        with Path(self.host.path(f"/run/netns/{self.name}")).open() as namespace, ThreadPoolExecutor(1) as thread:
+            assert thread.submit(ctypes.CDLL(None).setns, namespace.fileno(), 0).result() == 0
+            return thread.submit(socket.socket, family, kind, protocol).result()
+
     def wait_until_reaches(self, ip: str) -> None:
         self.host.wait_until_succeeds(self.inside(f"ping -c 1 -W 1 {ip}"))
 
     def send(self, frames: Sequence[bytes]) -> None:
         self.succeed(" && ".join(
             f"echo {frame.hex().upper()} | basenc --base16 --decode | socat -u - INTERFACE:eth0" for frame in frames))
+
+
+def make_room(hosts: Sequence[Host]) -> None:
+    """Gives hosts that declare eight CPUs the capacity for hundreds of stand-ins. Call it before they boot."""
+    for host in hosts:
+        config = host.root / "etc/blixard/config.toml"
+        text = config.read_text().replace("cpus = 8", "cpus = 512")
+        config.write_text(text.replace("memory_mib = 2048", "memory_mib = 262144"))

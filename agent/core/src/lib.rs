@@ -3,6 +3,7 @@
 pub mod command;
 pub mod driver;
 pub mod fence;
+pub mod firewall;
 pub mod format;
 pub mod lease;
 pub mod limits;

@@ -57,6 +57,11 @@ limits! {
     FLOATING_ADDRESSES = 64, "addresses", "floating addresses";
     SERVICE_TARGETS = 10_000, "targets", "replicas times the published ports and internal addresses of their services";
     LEAVE_TIME = manifest::services::MAX_LEAVE_SECONDS as usize, "seconds", "`leaveSeconds`";
+    FIREWALLS = 2000, "firewalls", "`firewalls`";
+    FIREWALL_RULES = 256, "rules", "`inbound`, `outbound`";
+    FIREWALL_ENTRIES = 4096, "entries", "peers, prefixes and ports of one firewall";
+    ALL_FIREWALL_RULES = 2048, "rules", "rules of all firewalls";
+    ALL_FIREWALL_ENTRIES = 20_000, "entries", "peers, prefixes and ports of all firewalls, where a name counts once per replica";
 
     VM_NAME = types::MAX_VM_NAME, "characters", "VM or task name";
     REPLICAS = 1000, "replicas", "`runners`";

@@ -13,6 +13,7 @@ mod cluster;
 mod difference;
 mod disk_limits;
 mod encoding;
+pub mod firewalls;
 mod json;
 mod legacy;
 mod migration;
@@ -31,6 +32,7 @@ use difference::changed;
 pub use difference::{Difference, VmDifference, differences};
 pub use disk_limits::DiskLimits;
 pub use encoding::strip_bom;
+pub use firewalls::{DefaultDeny, Direction, Firewall, Firewalls, Rule};
 pub use json::with_upgrade_hint;
 use json::{ROOT_PATH, from_json, unique_keys};
 pub use migration::{LiveMode, MigrationPolicy};
@@ -79,6 +81,10 @@ pub struct Manifest {
     pub anti_spoofing: AntiSpoofing,
     #[serde(default, with = "format::since_9")]
     pub services: Services,
+    #[serde(default, with = "format::since_9")]
+    pub firewalls: Firewalls,
+    #[serde(default, with = "format::since_9")]
+    pub default_deny: DefaultDeny,
 }
 
 /// Why a file is not a valid manifest.
@@ -169,6 +175,8 @@ impl Manifest {
             private_networks: self.private_networks.clone(),
             anti_spoofing: self.anti_spoofing.clone(),
             services: self.services.clone(),
+            firewalls: self.firewalls.clone(),
+            default_deny: self.default_deny,
         }
     }
 
@@ -185,6 +193,7 @@ impl Manifest {
         nodes::validate(&self.nodes)?;
         networks::validate(self)?;
         services::validate(self)?;
+        firewalls::validate(self)?;
         let mut total = Resources::default();
         let mut owners = BTreeMap::new();
         let path = |vm: &VmName, replica: usize| format!("vms.{vm}.runners[{replica}]");

@@ -17,6 +17,7 @@ use std::net::IpAddr;
 pub use probe::PathMonitor;
 use serde::{Deserialize, Serialize};
 
+use crate::firewall::FirewallDirectory;
 use crate::manifest::{AntiSpoofing, PrivateNetwork};
 use crate::service::ServiceDirectory;
 use crate::types::{
@@ -75,6 +76,8 @@ pub struct Directory {
     pub slot: Option<HostSlot>,
     pub peers: BTreeMap<NodeId, Peer>,
     pub services: ServiceDirectory,
+    #[serde(default)]
+    pub firewalls: FirewallDirectory,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -32,6 +32,7 @@ mod cluster;
 mod cost;
 mod dispatch;
 mod events;
+mod firewalls;
 mod floating;
 mod index;
 mod networks;
@@ -59,6 +60,7 @@ pub use events::{
     ClusterEvent, CopyEvent, Event, EventKind, InstanceEvent, LostReason, MAX_EVENTS, MigrationEvent, NodeEvent,
     PlacementReason, RolloutEvent, StopReason,
 };
+pub use firewalls::Resolver;
 pub use index::queue::QueueOrder;
 pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;

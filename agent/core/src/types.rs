@@ -11,8 +11,10 @@ mod availability;
 mod check_timing;
 mod epoch;
 mod exit;
+mod firewall;
 mod hash;
 mod health_check;
+mod intervals;
 mod lease;
 mod need;
 mod network;
@@ -33,8 +35,10 @@ pub use availability::Availability;
 pub use check_timing::{CheckTiming, CheckTimings};
 pub use epoch::ClusterEpoch;
 pub use exit::{Exit, ExitCause, RestartPolicy};
+pub use firewall::{Ports, Prefix, RulePeer};
 pub use hash::Hash;
 pub use health_check::{CheckMethod, HealthCheck};
+pub use intervals::{AddressSet, Interval, IntervalSet};
 pub use lease::{BootTime, Failover, InvalidLease, LeaseTerms, NodeEpoch, Nonce};
 pub use need::Need;
 pub use network::{HostSlot, NetworkName, Subnet, TunnelKey};
@@ -109,6 +113,14 @@ pub enum InvalidValue {
          192.168.0.0/16, such as 10.80.0.0/24"
     )]
     Subnet { text: String },
+    #[error("{text:?} is not an IP address such as 192.0.2.7, or a prefix without host bits such as 192.0.2.0/24")]
+    Prefix { text: String },
+    #[error("{text:?} is not a VM name, an IP address, a prefix, @any, @internet or @hosts")]
+    RulePeer { text: String },
+    #[error("{text:?} is not a port from 1 to 65535, or a range such as 8000-8099")]
+    Ports { text: String },
+    #[error("{text:?} is not tcp/PORT, udp/PORT or icmp")]
+    Traffic { text: String },
     #[error("{text:?} is not a WireGuard public key")]
     TunnelKey { text: String },
     #[error("{text:?} is not a host role: expected auto, server or worker")]
@@ -120,7 +132,7 @@ pub enum InvalidValue {
 }
 
 /// Truncates untrusted text to 100 characters for an error message.
-fn excerpt(text: &str) -> String {
+pub(crate) fn excerpt(text: &str) -> String {
     match text.char_indices().nth(100) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),

@@ -74,7 +74,7 @@ async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
     host::agent(&mut output, name, own.as_ref(), usage.is_some() && cluster.is_some());
     host::copies(&mut output, name, &scraped.api.relay_statuses(&scraped.host));
     host::suspension(&mut output, name, scraped.api.suspension().borrow().as_ref());
-    host::services(&mut output, name, &exchange::Status::read(&scraped.run_dir));
+    host::network(&mut output, name, &exchange::Status::read(&scraped.run_dir));
     if let Some(usage) = usage {
         host::usage(&mut output, name, &usage);
     }

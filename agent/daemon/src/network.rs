@@ -9,9 +9,11 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
+use blixard_core::firewall::FirewallReport;
 use blixard_core::network::{Directory, Endpoint, PathFault, Tunnel};
 use blixard_core::service::ServiceReport;
-use blixard_core::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName};
+use blixard_core::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName, VmName};
+use blixard_host::net::bridge;
 use blixard_host::net::exchange::{self, Status};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_proto::api::Problem;
@@ -35,6 +37,14 @@ pub struct Facts {
     faults: BTreeMap<NodeId, PathFault>,
     networks: BTreeSet<NetworkName>,
     pub services: Option<Box<ServiceReport>>,
+    pub firewalls: Option<Box<FirewallReport>>,
+}
+
+pub struct Outputs {
+    pub facts: watch::Receiver<Facts>,
+    pub problems: watch::Receiver<Vec<Problem>>,
+    /// As the tap service and the launchers have it.
+    pub directory: watch::Receiver<Directory>,
 }
 
 impl Facts {
@@ -54,6 +64,8 @@ struct Network {
     directory: watch::Sender<Directory>,
     /// When the last write of the directory began.
     written_at: watch::Sender<BootTime>,
+    /// Why that write has failed, if the directory has firewalls.
+    firewall_write_error: watch::Sender<Option<String>>,
     /// The peers' addresses that have a host name, and the IP addresses of these.
     names: watch::Sender<BTreeSet<Address>>,
     resolved: watch::Sender<BTreeMap<Address, Address>>,
@@ -68,7 +80,7 @@ pub fn spawn(
     run_dir: RunDir,
     mut registered: watch::Receiver<bool>,
     tasks: &mut JoinSet<()>,
-) -> (watch::Receiver<Facts>, watch::Receiver<Vec<Problem>>) {
+) -> Outputs {
     let directory = exchange::directory(&run_dir).ok().flatten().unwrap_or_default();
     let faults = directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect();
     let status = Status::read(&run_dir);
@@ -77,16 +89,22 @@ pub fn spawn(
             endpoint: status.endpoint,
             faults,
             services: service_report(&status),
+            firewalls: firewall_report(&status, None),
             ..Facts::default()
         }),
         written_at: watch::Sender::default(),
+        firewall_write_error: watch::Sender::default(),
         directory: watch::Sender::new(directory),
         names: watch::Sender::default(),
         resolved: watch::Sender::default(),
         problems: watch::Sender::default(),
         run_dir,
     };
-    let outputs = (network.facts.subscribe(), network.problems.subscribe());
+    let outputs = Outputs {
+        facts: network.facts.subscribe(),
+        problems: network.problems.subscribe(),
+        directory: network.directory.subscribe(),
+    };
     tasks.spawn(async move {
         let publish = async {
             if registered.wait_for(|is_registered| *is_registered).await.is_ok() {
@@ -111,9 +129,29 @@ pub fn spawn(
 
 /// Makes the tap service of a removed host delete its networks and floating addresses.
 pub fn leave(run_dir: &RunDir) {
-    if let Err(error) = run_dir::write(&run_dir.network_directory(), &Directory::default()) {
+    let previous = exchange::directory(run_dir).ok().flatten().unwrap_or_default();
+    let mut directory = Directory::default();
+    keep_firewalls(run_dir, &mut directory, &previous, &BTreeSet::new());
+    if let Err(error) = run_dir::write(&run_dir.network_directory(), &directory) {
         tracing::warn!(error = blixard_sys::error_chain(&error), "cannot remove this host's networks");
     }
+}
+
+/// Keeps the firewalls of the guests that are leaving this host, until they have stopped.
+fn keep_firewalls(run_dir: &RunDir, directory: &mut Directory, previous: &Directory, placed: &BTreeSet<VmName>) {
+    let known = &previous.firewalls.policies;
+    if known.keys().any(|vm| !directory.firewalls.policies.contains_key(vm)) {
+        let running = match bridge::installed(run_dir) {
+            Ok(installed) => installed.into_iter().map(|vm| vm.unit.instance.vm).collect(),
+            Err(_) => known.keys().cloned().collect(),
+        };
+        directory.firewalls.keep_for_leaving(&previous.firewalls, &running, placed);
+    }
+}
+
+fn firewall_report(status: &Status, error: Option<&str>) -> Option<Box<FirewallReport>> {
+    let report = FirewallReport { is_failing: error.is_some(), checks: status.firewalls.installed_checks() };
+    (report != FirewallReport::default()).then(|| Box::new(report))
 }
 
 fn service_report(status: &Status) -> Option<Box<ServiceReport>> {
@@ -146,26 +184,31 @@ impl Network {
         let mut checks = tokio::time::interval(exchange::POLL_INTERVAL);
         let mut is_written = false;
         // A worker's state is empty until its first assignment.
-        while let Ok(directory) = handle.read(|state, _| state.cluster().map(|_| state.network_directory(node))) {
-            let directory = directory.map(|directory| self.with_ip_addresses(directory));
+        while let Ok(current) =
+            handle.read(|state, _| state.cluster().map(|_| (state.network_directory(node), state.guests_on(node))))
+        {
+            let directory = current.map(|(mut directory, placed)| {
+                keep_firewalls(&self.run_dir, &mut directory, &self.directory.borrow(), &placed);
+                self.with_ip_addresses(directory)
+            });
             if let Some(directory) = directory.filter(|new| !is_written || *new != *self.directory.borrow()) {
                 self.written_at.send_replace(boot_time::now());
-                if let Err(error) = run_dir::write(&self.run_dir.network_directory(), &directory) {
-                    tracing::warn!(
-                        error = blixard_sys::error_chain(&error),
-                        "cannot pass the networks to the tap service"
-                    );
+                let result = run_dir::write(&self.run_dir.network_directory(), &directory);
+                let error = result.err().map(|error| blixard_sys::error_chain(&error));
+                self.firewall_write_error.send_replace(error.clone().filter(|_| directory.firewalls.is_used));
+                is_written = error.is_none();
+                if let Some(error) = error {
+                    tracing::warn!(error, "cannot pass the networks to the tap service");
                     sleep(exchange::POLL_INTERVAL).await;
                     continue;
                 }
-                is_written = true;
                 self.directory.send_replace(directory);
             }
             sleep(PUBLISH_INTERVAL).await;
             tokio::select! {
                 result = changes.changed() => if result.is_err() { return },
                 _ = resolved.changed() => {}
-                _ = checks.tick() => is_written &= self.run_dir.network_directory().exists(),
+                _ = checks.tick() => is_written &= matches!(exchange::directory(&self.run_dir), Ok(Some(_))),
             }
         }
     }
@@ -195,17 +238,32 @@ impl Network {
         }
     }
 
+    /// Returns why this host does not have the declared firewalls.
+    fn firewall_error(&self, status: &Status) -> Option<String> {
+        let now = boot_time::now();
+        let written_at = *self.written_at.borrow();
+        let is_late = status.updated_at < written_at && written_at.until(now) > exchange::POLL_INTERVAL;
+        let error =
+            status.firewall_error(now).or(is_late.then_some("blixard-taps.service has not applied the last change"));
+        let is_used = self.directory.borrow().firewalls.is_used;
+        self.firewall_write_error.borrow().clone().or(error.filter(|_| is_used).map(str::to_owned))
+    }
+
     async fn watch_status(&self, host: &NodeName) {
         let mut directory = self.directory.subscribe();
         loop {
             let status = Status::read(&self.run_dir);
+            let firewall_error = self.firewall_error(&status);
             self.update_facts(|facts| {
+                facts.firewalls = firewall_report(&status, firewall_error.as_deref());
                 facts.endpoint = status.endpoint;
                 facts.services = service_report(&status);
                 facts.networks =
                     directory.borrow().networks.keys().filter(|name| status.has_network(name)).cloned().collect();
             });
-            replace(&self.problems, problems::of(host, &status, &directory.borrow_and_update()));
+            let mut found = problems::of(host, &status, &directory.borrow_and_update());
+            found.extend(problems::of_firewalls(host, &status, firewall_error));
+            replace(&self.problems, found);
             let is_complete = status.updated_at >= *self.written_at.borrow() || status.is_expired(boot_time::now());
             _ = timeout(if is_complete { STATUS_INTERVAL } else { FAST_STATUS_INTERVAL }, directory.changed()).await;
         }

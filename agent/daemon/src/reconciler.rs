@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError, now};
 use blixard_core::command::{Command, InstancePhase, TraceParent, VmReport};
+use blixard_core::network::Directory;
 use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
@@ -23,6 +24,7 @@ use tokio::task::JoinSet;
 mod attempts;
 pub mod cleanup;
 pub mod failed_disks;
+mod firewalls;
 pub mod forced_stops;
 pub mod lease;
 pub mod liveness;
@@ -40,6 +42,7 @@ mod volume_scan;
 
 use attempts::{Attempt, Attempts, Finished};
 use cleanup::{Cleanup, HasDeparted};
+use firewalls::FirewallWait;
 use forced_stops::ForcedStops;
 use lease::HeldLease;
 use liveness::LivenessRestarts;
@@ -98,6 +101,7 @@ pub async fn run<U: Units>(
     forced_stops: ForcedStops,
     liveness: LivenessRestarts,
     relay: RelayLink,
+    directory: watch::Receiver<Directory>,
 ) {
     loop {
         match handle.barrier().await {
@@ -130,6 +134,7 @@ pub async fn run<U: Units>(
         liveness,
         starts: StartTimers::default(),
         stops: StopDelays::default(),
+        firewalls: FirewallWait::new(directory),
         forced_stops,
         relay: relay.clone(),
     };
@@ -225,6 +230,7 @@ struct Reconciler<U> {
     liveness: LivenessRestarts,
     starts: StartTimers,
     stops: StopDelays,
+    firewalls: FirewallWait,
     forced_stops: ForcedStops,
     relay: RelayLink,
 }
@@ -301,6 +307,7 @@ impl<U: Units> Reconciler<U> {
                 changed = self.unit_changes.changed() => if changed.is_err() { return },
                 changed = self.lease.changed() => if changed.is_err() { return },
                 Ok(()) = self.health_changes.changed() => {}
+                true = self.firewalls.changed() => {}
                 () = self.volumes.outdated() => self.volumes.request(),
                 () = tokio::time::sleep_until(wake.into()) => had_event = false,
             }
@@ -390,6 +397,7 @@ impl<U: Units> Reconciler<U> {
             actions.append(&mut reconcile::reconcile(node, state, observed, &known));
             let returns = volumes.is_some_and(|found| reconcile::should_report_return(node, state, &actions, found));
             self.stops.hold_back(&mut actions, observed, &state.stop_delays(node), Instant::now());
+            self.firewalls.hold_back(&mut actions, state, node);
             let other = reconcile::report_reception(node, state, observed, &known)
                 .or_else(|| reconcile::report_volumes(node, state, volumes?));
             let reboots = reconcile::should_reboot(node, state, observed);

@@ -70,6 +70,7 @@ export function InstanceView({ name }) {
       <div class="stack">
         ${shown && about(shown, details)}
         ${services((vm) => vm === shown?.vm)}
+        ${details?.firewall && firewall(details.firewall)}
         ${fault(error)}
         ${details && html`<${Panel} title="History">${eventList(events)}<//>`}
       </div>
@@ -141,6 +142,16 @@ function about(shown, details) {
     Runner: details?.explained?.instance.runner,
   });
   return html`<${Panel} title="Details">${all}<//>`;
+}
+
+/** Renders the rules of the VM, with the counters of all replicas. @param {Firewall} firewall */
+function firewall({ rules, warnings }) {
+  const rows = rules.map(
+    ({ direction, rule, description, packets }) =>
+      html`<b>${direction} ${rule}</b>: ${description} <span class="faint">(${count(packets, "packet")})</span>`,
+  );
+  const tone = warnings.length > 0 ? "bad" : "";
+  return rows.length > 0 && html`<${Panel} title="Firewall" tone=${tone}>${lines([...warnings, ...rows])}<//>`;
 }
 
 /** @param {LastMigration} last */

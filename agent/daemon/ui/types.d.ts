@@ -127,6 +127,12 @@ interface InstanceDetails {
     floating?: string[];
   } | null;
   uses: { memory_bytes: number | null; processor_ns: number | null } | null;
+  firewall?: Firewall | null;
+}
+
+interface Firewall {
+  rules: { direction: string; rule: string; description: string; packets: number }[];
+  warnings: string[];
 }
 
 interface HostDetails {

@@ -59,7 +59,7 @@ use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files
 use crate::hypervisor::holds;
 use crate::import::seed;
 use crate::net::tap::Taps;
-use crate::net::{bridge, private};
+use crate::net::{self, bridge};
 use crate::relay::{self, RelayError};
 use crate::requirements::access;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
@@ -429,9 +429,10 @@ fn create_taps(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) ->
     let failed = |source| LauncherError::Taps { name: name(), source };
     let not_ready = |source| LauncherError::Start { name: name(), source: Box::new(source) };
     let taps = Taps::from_runner(&Runner::of(&installed.unit.runner)).map_err(failed)?;
-    private::start::await_bridges(run_dir, &taps).map_err(not_ready)?;
+    net::start::await_bridges(run_dir, &taps).map_err(not_ready)?;
+    let began = blixard_sys::boot_time::now();
     taps.create(owner.uid, installed.bridge.as_deref()).map_err(failed)?;
-    private::start::await_rules(run_dir, &taps).map_err(not_ready)
+    net::start::await_rules(run_dir, &installed.unit, &taps, began).map_err(not_ready)
 }
 
 /// Checks the runner's shares as the VM user.

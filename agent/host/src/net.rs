@@ -1,5 +1,5 @@
-//! VM networking on the host: tap and macvtap devices, bridges, private networks, services, anti-spoofing rules and
-//! announcements.
+//! VM networking on the host: tap and macvtap devices, bridges, private networks, services, firewalls, anti-spoofing
+//! rules and announcements.
 
 pub mod antispoof;
 pub mod bridge;
@@ -7,7 +7,7 @@ pub mod exchange;
 pub mod firewall;
 mod garp;
 pub mod host_addresses;
-mod link;
+pub(crate) mod link;
 pub mod macvtap;
 mod mdns;
 mod nft;
@@ -16,4 +16,6 @@ pub mod private;
 mod routes;
 pub mod ruleset;
 mod services;
+pub mod start;
 pub mod tap;
+pub mod vm_firewall;

@@ -2393,6 +2393,88 @@ pub struct LeaseMargin {
     #[prost(uint64, tag = "2")]
     pub usual_ms: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReachRequest {
+    /// Each is a VM, an instance or an IP address.
+    #[prost(string, tag = "1")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+    /// Such as tcp/5432, udp/53 or icmp.
+    #[prost(string, tag = "3")]
+    pub traffic: ::prost::alloc::string::String,
+    #[prost(enumeration = "Freshness", tag = "4")]
+    pub freshness: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReachReply {
+    /// The best verdict of the paths: allowed, unknown or denied.
+    #[prost(string, tag = "1")]
+    pub verdict: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub paths: ::prost::alloc::vec::Vec<ReachPath>,
+    /// Why hosts may enforce other rules than the declared ones.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReachPath {
+    #[prost(string, tag = "1")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub traffic: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub verdict: ::prost::alloc::string::String,
+    /// What each firewall or network on the way decides.
+    #[prost(string, repeated, tag = "5")]
+    pub steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFirewallRequest {
+    /// A VM or one of its instances.
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    #[prost(enumeration = "Freshness", tag = "2")]
+    pub freshness: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadHostFirewallRequest {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub vm: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadFirewallReply {
+    /// Empty if the VM has no firewall.
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<FirewallRule>,
+    /// The hosts that have not responded, or do not enforce these rules, each with the cause.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A hash of the rules and of the addresses behind their names.
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FirewallRule {
+    /// inbound or outbound.
+    #[prost(string, tag = "1")]
+    pub direction: ::prost::alloc::string::String,
+    /// The rule's number, from 1, or "drop" for what no rule allows.
+    #[prost(string, tag = "2")]
+    pub rule: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub description: ::prost::alloc::string::String,
+    /// Most packets of open connections pass before the rules, and are not counted.
+    #[prost(uint64, tag = "4")]
+    pub packets: u64,
+}
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4268,6 +4350,75 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ExchangeNotifications"));
             self.inner.unary(req, path, codec).await
         }
+        /// Predicts whether the firewalls and networks allow a connection. It sends no packet.
+        pub async fn reach(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReachRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReachReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/blixard.api.v1.Api/Reach");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Reach"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the firewall rules of a VM, with the sum of all hosts' counters.
+        pub async fn read_firewall(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadFirewallRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFirewallReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ReadFirewall",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadFirewall"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the rules of a VM that one host has installed, with its counters.
+        pub async fn read_host_firewall(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadHostFirewallRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFirewallReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ReadHostFirewall",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadHostFirewall"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4759,6 +4910,27 @@ pub mod api_server {
             request: tonic::Request<super::ExchangeNotificationsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ExchangeNotificationsReply>,
+            tonic::Status,
+        >;
+        /// Predicts whether the firewalls and networks allow a connection. It sends no packet.
+        async fn reach(
+            &self,
+            request: tonic::Request<super::ReachRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReachReply>, tonic::Status>;
+        /// Returns the firewall rules of a VM, with the sum of all hosts' counters.
+        async fn read_firewall(
+            &self,
+            request: tonic::Request<super::ReadFirewallRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFirewallReply>,
+            tonic::Status,
+        >;
+        /// Returns the rules of a VM that one host has installed, with its counters.
+        async fn read_host_firewall(
+            &self,
+            request: tonic::Request<super::ReadHostFirewallRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFirewallReply>,
             tonic::Status,
         >;
     }
@@ -7763,6 +7935,137 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ExchangeNotificationsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/Reach" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReachSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::ReachRequest>
+                    for ReachSvc<T> {
+                        type Response = super::ReachReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReachRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::reach(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReachSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ReadFirewall" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadFirewallSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::ReadFirewallRequest>
+                    for ReadFirewallSvc<T> {
+                        type Response = super::ReadFirewallReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadFirewallRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::read_firewall(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadFirewallSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ReadHostFirewall" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadHostFirewallSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ReadHostFirewallRequest>
+                    for ReadHostFirewallSvc<T> {
+                        type Response = super::ReadFirewallReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadHostFirewallRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::read_host_firewall(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadHostFirewallSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

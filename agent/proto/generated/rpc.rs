@@ -70,6 +70,9 @@ pub enum Rpc {
     WhoAmI,
     TestNotifications,
     ExchangeNotifications,
+    Reach,
+    ReadFirewall,
+    ReadHostFirewall,
 }
 
 impl Rpc {
@@ -142,6 +145,9 @@ impl Rpc {
         Self::WhoAmI,
         Self::TestNotifications,
         Self::ExchangeNotifications,
+        Self::Reach,
+        Self::ReadFirewall,
+        Self::ReadHostFirewall,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -214,6 +220,9 @@ impl Rpc {
             Self::WhoAmI => "WhoAmI",
             Self::TestNotifications => "TestNotifications",
             Self::ExchangeNotifications => "ExchangeNotifications",
+            Self::Reach => "Reach",
+            Self::ReadFirewall => "ReadFirewall",
+            Self::ReadHostFirewall => "ReadHostFirewall",
         }
     }
 

@@ -118,6 +118,7 @@ problem_codes! {
     ServiceUnavailable = "service-unavailable", Error;
     ServiceDegraded = "service-degraded", Error;
     FloatingAddressDown = "floating-address-down", Error;
+    FirewallNotEnforced = "firewall-not-enforced", Error;
     BackupOverdue = "backup-overdue", Error;
     BackupFailed = "backup-failed", Notice;
     BackupDamaged = "backup-damaged", Error;

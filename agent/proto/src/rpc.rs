@@ -177,6 +177,9 @@ impl Rpc {
             Self::ReadUsage => (Some(Viewer), Filtered, NamedHost, Safe, NotAudited),
             Self::WhoAmI => (Some(Viewer), Filtered, Server, Safe, NotAudited),
             Self::TestNotifications => (Some(Admin), Denied, NamedHost, Unsafe, Text("test the notifications")),
+            Self::Reach => (Some(Viewer), Denied, Server, Safe, NotAudited),
+            Self::ReadFirewall => (Some(Viewer), Denied, Server, Safe, NotAudited),
+            Self::ReadHostFirewall => (Some(Viewer), Denied, NamedHost, Safe, NotAudited),
             Self::ExchangeNotifications => (None, Denied, Server, Safe, NotAudited),
         };
         Policy { role, scope, routing, retry, audit }

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 35] = [
+const SHOWN: [&str; 38] = [
     "AddressOutage",
     "Amount",
     "Attachment",
@@ -14,6 +14,7 @@ const SHOWN: [&str; 35] = [
     "CopyProgress",
     "Event",
     "Explained",
+    "FirewallRule",
     "Ineligibility",
     "Instance",
     "LastMigration",
@@ -28,6 +29,8 @@ const SHOWN: [&str; 35] = [
     "PlanStep",
     "Problem",
     "ProblemSubject",
+    "ReachPath",
+    "ReadFirewallReply",
     "Reboots",
     "Rollout",
     "Standby",

@@ -4,6 +4,7 @@ mod batch;
 mod budget;
 mod check_options;
 mod create;
+mod firewall;
 pub(super) mod move_instance;
 mod move_target;
 mod restart;
@@ -59,6 +60,25 @@ Examples:
   blixard vm show web-0 --json")]
     Show {
         /// Name of a VM or an instance, such as web or web-0
+        name: String,
+        #[command(flatten)]
+        options: ReadOptions,
+    },
+    /// Show whether the firewalls allow a connection, and which rule decides
+    ///
+    /// The result follows from the declared rules and networks; no packet is sent. It does not include a guest's own
+    /// firewall. A VM stands for its first replica. The exit status is 1 unless some path is allowed.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm reach app db tcp/5432
+  blixard vm reach app-1 192.0.2.53 udp/53")]
+    Reach(firewall::ReachArgs),
+    /// List the firewall rules of a VM, with their packet counters
+    #[command(after_long_help = "\
+Examples:
+  blixard vm firewall db")]
+    Firewall {
+        /// Name of the VM
         name: String,
         #[command(flatten)]
         options: ReadOptions,
@@ -246,6 +266,8 @@ pub async fn run(command: VmCommand) -> CliResult {
     match command {
         VmCommand::Ls { options } => list(&options).await,
         VmCommand::Show { name, options } => show(&options, &name).await,
+        VmCommand::Reach(args) => firewall::reach(args).await,
+        VmCommand::Firewall { name, options } => firewall::show(&options, &name).await,
         VmCommand::Logs(args) => run_until_stdout_closed(logs::logs(&args)).await,
         VmCommand::Exec(args) => ssh::ssh(&args).await,
         VmCommand::Volumes { options } => volume::list(&options).await,

@@ -18,6 +18,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("measure/directory.py", "waits until a name resolves"),
     ("measure/latency.py", "it counts the elections of fixed periods"),
     ("a_private_network_spans_subnets/scenario.py", "its guest inserts three rows a second"),
+    ("a_firewall_follows_its_vm/scenario.py", "its guest sends ten lines a second"),
     ("a_service_loses_no_request/scenario.py", "its guests send five lines a second"),
     ("measure/service_failure.py", "waits until a request has the expected result"),
     ("rig/services.py", "samples the holders of an address"),

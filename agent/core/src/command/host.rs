@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RunnerInventory;
 use crate::fence::SuspensionPolicy;
+use crate::firewall::FirewallReport;
 use crate::format;
 use crate::migration::HostCpu;
 use crate::network::Tunnel;
@@ -76,6 +77,8 @@ pub struct NodeInfo {
     pub tunnel: Option<Box<Tunnel>>,
     #[serde(default, with = "format::since_9")]
     pub services: Option<Box<ServiceReport>>,
+    #[serde(default, with = "format::since_9")]
+    pub firewalls: Option<Box<FirewallReport>>,
 }
 
 impl NodeInfo {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::{
-    ADDRESSED_INTERFACES, DECLARED_HOSTS, Excess, FLOATING_ADDRESSES, GATEWAYS, HEALTH_CHECK, INSTANCES, INTERFACES,
-    MANIFEST_COPIES, NETWORK_NAME, NETWORKS, PRIVATE_NETWORKS, PUBLISHED_PORTS, RANGE_COPIES, RANGES,
-    RELATED_INSTANCES, REPLICAS, RULE_ENTRIES, SERVICE_TARGETS, SERVICES, SYSTEM, USE, USES, VM_COPIES, VMS,
-    check_labels,
+    ADDRESSED_INTERFACES, ALL_FIREWALL_ENTRIES, ALL_FIREWALL_RULES, DECLARED_HOSTS, Excess, FIREWALL_ENTRIES,
+    FIREWALL_RULES, FIREWALLS, FLOATING_ADDRESSES, GATEWAYS, HEALTH_CHECK, INSTANCES, INTERFACES, MANIFEST_COPIES,
+    NETWORK_NAME, NETWORKS, PRIVATE_NETWORKS, PUBLISHED_PORTS, RANGE_COPIES, RANGES, RELATED_INSTANCES, REPLICAS,
+    RULE_ENTRIES, SERVICE_TARGETS, SERVICES, SYSTEM, USE, USES, VM_COPIES, VMS, check_labels,
 };
-use crate::manifest::{Manifest, VmSpec};
+use crate::manifest::{Direction, Manifest, VmSpec};
 use crate::types::VmName;
 
 /// The size that each label, need and check counts for, in addition to its text.
@@ -46,6 +46,7 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
         copies += replicas * copied_bytes(spec);
     }
     check_services(manifest)?;
+    check_firewalls(manifest)?;
     check_related_instances(vms)?;
     INSTANCES.check("vms (replicas of all VMs)", instances)?;
     ADDRESSED_INTERFACES.check("vms (replicas times addresses)", interfaces)?;
@@ -67,6 +68,28 @@ fn check_services(Manifest { services, vms, .. }: &Manifest) -> Result<(), Exces
         targets += replicas * (service.publish.len() + usize::from(service.internal));
     }
     SERVICE_TARGETS.check("services (replicas times ports)", targets)
+}
+
+fn check_firewalls(Manifest { firewalls, vms, .. }: &Manifest) -> Result<(), Excess> {
+    FIREWALLS.check("firewalls", firewalls.len())?;
+    let mut all_rules = 0;
+    let mut all_entries = 0;
+    for (name, firewall) in firewalls {
+        let mut entries = firewall.addresses.len();
+        for direction in Direction::ALL {
+            let rules = firewall.rules(direction).unwrap_or_default();
+            FIREWALL_RULES.check(format_args!("firewalls.{name}.{direction}"), rules.len())?;
+            all_rules += rules.len();
+            for rule in rules {
+                entries += rule.peers.len() + rule.except.len() + rule.tcp.iter().chain(&rule.udp).flatten().count();
+                all_entries += rule.names().filter_map(|vm| vms.get(vm)?.runners.len().checked_sub(1)).sum::<usize>();
+            }
+        }
+        FIREWALL_ENTRIES.check(format_args!("firewalls.{name}"), entries)?;
+        all_entries += entries;
+    }
+    ALL_FIREWALL_RULES.check("firewalls (rules)", all_rules)?;
+    ALL_FIREWALL_ENTRIES.check("firewalls (peers, prefixes and ports)", all_entries)
 }
 
 /// Limits the instances that the scheduler examines for one placement.

@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AdoptionPolicy, PrivateNetwork, SchedulingPolicy, Service, UpdatePolicy, VmSpec};
+use super::{AdoptionPolicy, Direction, Firewall, PrivateNetwork, SchedulingPolicy, Service, UpdatePolicy, VmSpec};
 use crate::types::{Failover, LeaseTerms, NetworkName, NodeName, Priority, VmName};
 
 /// A changed setting, host key or VM. It is displayed as one line.
@@ -34,6 +34,10 @@ pub enum Difference {
     /// The LAN, and whether it has anti-spoofing afterwards.
     AntiSpoofing(String, bool),
     Service(VmName, Box<[Option<Service>; 2]>),
+    /// The rules that are in effect before and after, with those of the cluster's default.
+    Firewall(VmName, Box<[Firewall; 2]>),
+    /// Whether this direction is denied by default afterwards.
+    DefaultDeny(Direction, bool),
 }
 
 /// A changed part of a VM's declaration.
@@ -126,6 +130,14 @@ impl fmt::Display for Difference {
                     both.each_ref().map(|one| one.as_ref().filter(|one| one.internal).map(|one| &one.network));
                 let is_new = has.is_some() && had != has;
                 f.write_str(if is_new { "; any running replica must restart to get the service's address" } else { "" })
+            }
+            Self::Firewall(vm, both) => write!(f, "change the firewall of {vm}: {}", both[0].describe_change(&both[1])),
+            Self::DefaultDeny(direction, is_denied) => {
+                let verb = if *is_denied { "closes" } else { "opens" };
+                write!(
+                    f,
+                    "change defaultDeny: {verb} all {direction} traffic of VMs without {direction} rules, unless they are exempt"
+                )
             }
             Self::KeyAdded(node) => write!(f, "add the key of {node}"),
             Self::KeyRemoved(node) => write!(f, "remove the key of {node}"),

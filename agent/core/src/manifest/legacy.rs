@@ -34,7 +34,11 @@ impl Difference {
             }
             // These cannot occur below level 7.
             Self::Scheduling(_) => "scheduling",
-            Self::PrivateNetwork(..) | Self::AntiSpoofing(..) | Self::Service(..) => "networks",
+            Self::PrivateNetwork(..)
+            | Self::AntiSpoofing(..)
+            | Self::Service(..)
+            | Self::Firewall(..)
+            | Self::DefaultDeny(..) => "networks",
         };
         format!("change the cluster: {setting}")
     }

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::MIN_REPLACE_AFTER_SECONDS;
+use super::firewalls::FirewallViolation;
 use super::networks::{MAX_INTERFACES, MAX_MTU, MIN_MTU};
 use super::services::ServiceViolation;
 use super::{MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES, RuleViolation};
@@ -66,6 +67,7 @@ pub enum Violation {
     Mtu(u16),
     SubnetContainsHost(NodeName),
     Service(ServiceViolation),
+    Firewall(FirewallViolation),
 }
 
 impl Violation {
@@ -133,6 +135,7 @@ impl fmt::Display for Violation {
             Self::Mtu(mtu) => write!(f, "must be from {MIN_MTU} to {MAX_MTU}, not {mtu}"),
             Self::SubnetContainsHost(host) => write!(f, "contains the address of host {host}; choose another subnet"),
             Self::Rule(violation) => violation.fmt(f),
+            Self::Firewall(violation) => violation.fmt(f),
             Self::Service(violation) => violation.fmt(f),
             Self::DiskLimitsNeedQemu(hypervisor) => write!(f, "disk limits require QEMU, but the VM uses {hypervisor}"),
         }

@@ -9,7 +9,7 @@ use crate::manifest::{Manifest, PrivateNetworks, Violation};
 use crate::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
 use crate::refusal::Refusal;
 use crate::service::ServiceDirectory;
-use crate::types::{HostSlot, Need, NetworkName, NodeId, Subnet};
+use crate::types::{HostSlot, Need, NetworkName, NodeId, Subnet, VmName};
 
 impl State {
     pub fn private_networks(&self) -> &PrivateNetworks {
@@ -111,15 +111,15 @@ impl State {
         if let Some(received) = &self.received_directory {
             return Directory::clone(received);
         }
-        let guests: BTreeSet<_> = self.placed_on(node).chain(self.migrations_on(node)).map(|id| &id.vm).collect();
+        let guests = self.guests_on(node);
         let has_tunnel = self.tunnel(node).is_some();
         let services = self.service_directory(node);
-        if guests.is_empty() && !has_tunnel && services == ServiceDirectory::default() {
+        if guests.is_empty() && !has_tunnel && services == ServiceDirectory::default() && !self.may_have_firewalls() {
             return Directory::default();
         }
         let routers = guests
             .into_iter()
-            .filter(|name| self.vms.get(*name).is_some_and(|vm| vm.level() >= SINCE && vm.value().spec.router));
+            .filter(|name| self.vms.get(name).is_some_and(|vm| vm.level() >= SINCE && vm.value().spec.router));
         let hosts = self.reserved_addresses().hosts.into_iter();
         let networks = if has_tunnel { self.networks_with_instances() } else { BTreeMap::new() };
         let others = self.nodes.keys().filter(|other| **other != node && !networks.is_empty());
@@ -127,12 +127,18 @@ impl State {
             host_addresses: hosts.map(|(ip, owner)| (ip, self.nodes[&owner].name.clone())).collect(),
             lan_ranges: self.networks().values().flatten().copied().collect(),
             anti_spoofing: self.manifest_outline().map(|manifest| manifest.anti_spoofing.clone()).unwrap_or_default(),
-            routers: routers.cloned().collect(),
+            routers: routers.collect(),
             slot: self.nodes.get(&node).and_then(|own| own.slot),
             peers: others.filter_map(|other| Some((*other, self.peer(node, *other)?))).collect(),
             networks,
             services,
+            firewalls: self.firewall_directory(node),
         }
+    }
+
+    /// Returns the VMs with an instance that is placed on `node`, or is migrating there.
+    pub fn guests_on(&self, node: NodeId) -> BTreeSet<VmName> {
+        self.placed_on(node).chain(self.migrations_on(node)).map(|id| id.vm.clone()).collect()
     }
 
     fn peer(&self, node: NodeId, other: NodeId) -> Option<Peer> {
@@ -164,7 +170,8 @@ impl State {
     /// Returns whether an entry may have changed the directories of hosts that it does not otherwise concern.
     pub(super) fn may_change_directories(&self, dirty: &Dirty) -> bool {
         let has_moves = !(dirty.instances.is_empty() && dirty.node_liveness.is_empty());
-        let lists_instances = !(self.private_networks().is_empty() && self.services().is_empty());
+        let lists_instances =
+            !(self.private_networks().is_empty() && self.services().is_empty()) || self.may_have_firewalls();
         self.level() >= Some(SINCE)
             && (dirty.endpoints || !dirty.manifests.is_empty() || (has_moves && lists_instances))
     }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use super::{AddressRange, InvalidValue, excerpt, label, text_newtype};
+use super::{AddressRange, Interval, InvalidValue, excerpt, label, text_newtype};
 
 /// The name of a private network: a DNS label that also fits into the name of its bridge.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -101,6 +101,12 @@ impl Subnet {
         Ipv4Addr::from_bits(self.broadcast().to_bits() - 1 - u32::from(slot.0))
     }
 
+    /// Returns the addresses of the gateway and of all possible hosts.
+    pub fn hosts(self) -> [Interval<IpAddr>; 2] {
+        let [lowest, highest] = [HostSlot::COUNT - 1, 0].map(|slot| self.host(HostSlot(slot)).into());
+        [IpAddr::V4(self.gateway()).into(), Interval(lowest, highest)]
+    }
+
     pub fn instances(self) -> AddressRange {
         let first = Ipv4Addr::from_bits(self.base + 2).into();
         AddressRange { first, last: self.host(HostSlot(HostSlot::COUNT)).into(), prefix: self.prefix }
@@ -118,6 +124,12 @@ impl Subnet {
     /// Returns whether this has an address in common with the subnet of `ip`.
     pub fn overlaps(self, ip: Ipv4Addr, prefix: u8) -> bool {
         (self.base ^ ip.to_bits()).leading_zeros() >= self.prefix.min(prefix).into()
+    }
+}
+
+impl From<Subnet> for Interval<IpAddr> {
+    fn from(subnet: Subnet) -> Self {
+        Self(Ipv4Addr::from_bits(subnet.base).into(), subnet.broadcast().into())
     }
 }
 

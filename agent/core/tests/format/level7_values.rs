@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use blixard_core::command::RelocationReason;
 use blixard_core::format;
+use blixard_core::manifest::firewalls::{Direction, FirewallViolation};
 use blixard_core::manifest::services::ServiceViolation;
 use blixard_core::manifest::{
     AdoptionPolicy, Difference, LiveMode, RuleViolation, SchedulingPolicy, UpdatePolicy, Violation, VmDifference,
@@ -68,6 +69,7 @@ fn violations() -> Vec<Violation> {
         Violation::Mtu(100),
         Violation::SubnetContainsHost(parse("a")),
         Violation::Service(ServiceViolation::UnknownVm),
+        Violation::Firewall(FirewallViolation::UnknownVm(parse("a"))),
     ]
 }
 
@@ -105,6 +107,8 @@ fn differences() -> Vec<Difference> {
         Difference::PrivateNetwork(parse("a"), [None, None]),
         Difference::AntiSpoofing("a".to_owned(), true),
         Difference::Service(parse("a"), Box::default()),
+        Difference::Firewall(parse("a"), Box::default()),
+        Difference::DefaultDeny(Direction::Outbound, true),
     ]
 }
 
@@ -248,6 +252,14 @@ fn the_encoding_of_each_stored_value_is_stable() {
     let now = [
         lines("violation", &violations()),
         lines("service-violation", &service_violations()),
+        lines(
+            "firewall-violation",
+            &[
+                FirewallViolation::UnknownVm(parse("a")),
+                FirewallViolation::UnknownAddress(parse("a")),
+                FirewallViolation::AddressTaken(parse("192.0.2.7")),
+            ],
+        ),
         lines("difference", &differences()),
         lines("vm-difference", &vm_differences()),
         lines(

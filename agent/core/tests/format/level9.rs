@@ -1,15 +1,16 @@
-//! Golden encoding of level 9: private networks, tunnels, anti-spoofing, routers and services.
+//! Golden encoding of level 9: private networks, tunnels, anti-spoofing, routers, services and firewalls.
 
 use std::net::Ipv4Addr;
 
 use blixard_core::command::{Command, Entry};
+use blixard_core::firewall::FirewallReport;
 use blixard_core::format::{level_of_entry, level_of_row};
 use blixard_core::manifest::Manifest;
 use blixard_core::network::{Endpoint, PathFault, Tunnel};
 use blixard_core::service::floating::Decision;
 use blixard_core::service::{Departure, ServiceReport};
 use blixard_core::state::State;
-use blixard_core::types::{Attempt, Failover, Generation, Level, NodeId, TunnelKey};
+use blixard_core::types::{Attempt, Failover, Generation, Hash, Level, NodeId, TunnelKey};
 use blixard_testkit::samples::{MANIFEST, TERM, entry, offer, samples};
 
 use super::assert_golden_encoding;
@@ -24,6 +25,7 @@ fn registration() -> Entry {
         let faults = [PathFault::Blocked, PathFault::Narrow(1200), PathFault::Fragmented(1300)];
         let endpoint = Endpoint { key: TunnelKey([7; 32]), port: 7425 };
         info.tunnel = Some(Box::new(Tunnel { endpoint, faults: (2..).map(NodeId).zip(faults).collect() }));
+        info.firewalls = Some(Box::new(FirewallReport { is_failing: true, checks: Some(Hash::of(b"")) }));
         info.services = Some(Box::new(ServiceReport {
             departed: [Departure { instance: "web-0".parse().unwrap(), generation: Generation(2), is_stop: true }]
                 .into(),
@@ -35,12 +37,14 @@ fn registration() -> Entry {
     entry(command)
 }
 
-fn additions() -> [Entry; 8] {
+fn additions() -> [Entry; 10] {
     let of_vm = |field| MANIFEST.replace(r#""restart": "always""#, field);
     let of_cluster = |text: &str, field| text.replacen('{', &format!("{{ {field},"), 1);
     let private = r#""privateNetworks": { "back": { "subnet": "10.80.0.0/24" } }"#;
     let services = r#""services": { "web": { "network": "back", "internal": true, "publish": [
         { "address": "192.0.2.80", "port": 80, "guestPort": 8080 }, { "port": 53, "guestPort": 53, "protocol": "udp" }] } }"#;
+    let firewalls = r#""firewalls": { "web": { "addresses": ["192.0.2.7"], "exempt": true, "outbound": [], "inbound": [
+        { "peers": ["web", "@any"], "except": ["fd00::/8"], "tcp": [80], "udp": ["53-54"], "icmp": true }] } }"#;
     let decided = |decision| entry(Command::DecideFloating { address: FLOATING, decision });
     let offered = |text: String| entry(offer(Manifest::parse(text.as_bytes()).unwrap()));
     [
@@ -52,12 +56,14 @@ fn additions() -> [Entry; 8] {
         offered(of_cluster(&of_cluster(&of_vm(r#""addresses": ["back"]"#), private), services)),
         decided(Decision::Assign(NodeId(1), Failover::Manual)),
         decided(Decision::Release(Attempt(10))),
+        offered(of_cluster(MANIFEST, firewalls)),
+        offered(of_cluster(MANIFEST, r#""defaultDeny": { "inbound": true }"#)),
     ]
 }
 
 #[test]
 fn network_encoding_is_stable() {
-    assert_eq!(additions().map(|entry| level_of_entry(&entry.encode())), [Level(9); 8]);
+    assert_eq!(additions().map(|entry| level_of_entry(&entry.encode())), [Level(9); 10]);
     let raised = samples().into_iter().take(2).chain([entry(Command::RaiseLevel { level: Level(9) })]);
     assert_golden_encoding(include_str!("golden/9.txt"), Level(9), 0, &raised.chain(additions()).collect::<Vec<_>>());
 }

@@ -10,6 +10,7 @@ use blixard_host::disk_watch::file_systems::FileSystems;
 use blixard_host::guest::display;
 use blixard_host::inventory::devices::{self, Bridge};
 use blixard_host::inventory::{self, persistence};
+use blixard_host::net::exchange;
 use blixard_host::net::firewall;
 use blixard_host::net::ruleset::{Families, Ruleset};
 use blixard_host::nix::Archives;
@@ -76,6 +77,10 @@ impl<U: Units> Instances for LocalInstances<U> {
 
     fn usage_history(&self) -> History {
         History::of(&self.config)
+    }
+
+    fn network_status(&self) -> exchange::Status {
+        exchange::Status::read(&RunDir::new(&self.config.node.run_dir))
     }
 
     fn volumes(&self) -> VolumeDir {

@@ -82,7 +82,7 @@ pub fn start_reconciler<U: Units, F>(
     let detects_memory = config.resources.memory_mib.is_none();
     let outputs = runner_inventory::Outputs { inventory, problems: runner_problems, withheld_mib };
     tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(&units), api.clone(), outputs));
-    let (network, network_problems) =
+    let network::Outputs { facts: network, problems: network_problems, directory } =
         network::spawn(handle.clone(), config.name().clone(), run_dir.clone(), registered.subscribe(), tasks);
     let mut sources = Sources {
         network: network.clone(),
@@ -124,6 +124,7 @@ pub fn start_reconciler<U: Units, F>(
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
             tunnel: network.tunnel().filter(|_| understands >= blixard_core::network::SINCE),
             services: network.services.filter(|_| understands >= blixard_core::network::SINCE),
+            firewalls: network.firewalls.filter(|_| understands >= blixard_core::network::SINCE),
             ..offered.clone()
         };
         if detects_memory {
@@ -161,7 +162,7 @@ pub fn start_reconciler<U: Units, F>(
         let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
         tokio::join!(
             reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
-            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, liveness, relay),
+            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, liveness, relay, directory),
             failed_disks,
             again
         );

@@ -5,6 +5,7 @@ pub(super) mod credentials;
 pub(super) mod downtime;
 pub(super) mod drain;
 pub(super) mod events;
+mod firewalls;
 pub(super) mod host_loss;
 pub mod host_reports;
 pub(crate) mod instance;

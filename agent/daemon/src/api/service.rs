@@ -471,6 +471,24 @@ impl proto::api_server::Api for Service {
         Ok(Response::new(proto::MeasureReply { memory_bytes, processor_ns }))
     }
 
+    async fn reach(&self, request: Request<proto::ReachRequest>) -> Result<Response<proto::ReachReply>, Status> {
+        self.trace_paths(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_firewall(
+        &self,
+        request: Request<proto::ReadFirewallRequest>,
+    ) -> Result<Response<proto::ReadFirewallReply>, Status> {
+        self.firewall(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_host_firewall(
+        &self,
+        request: Request<proto::ReadHostFirewallRequest>,
+    ) -> Result<Response<proto::ReadFirewallReply>, Status> {
+        self.host_firewall(&request.into_inner().vm).map(Response::new)
+    }
+
     async fn add_user(&self, request: Request<proto::AddUserRequest>) -> Result<Response<proto::AddUserReply>, Status> {
         self.create_user(request.into_inner()).await.map(Response::new)
     }

@@ -127,10 +127,25 @@ pub fn suspension(scrape: &mut Scrape, host: &str, suspension: Option<&proto::Su
     );
 }
 
-pub fn services(scrape: &mut Scrape, host: &str, status: &exchange::Status) {
+pub fn network(scrape: &mut Scrape, host: &str, status: &exchange::Status) {
     scrape.rows(&status.connections, |(vm, _)| [vec![("vm", vm.to_string())], host_labels(host)].concat()).add(
         "blixard_service_connections_total",
         "Connections and UDP flows that the host has sent to the replicas of the service.",
         |(_, count)| number(**count),
     );
+    let counters = status.firewalls.counters.iter().flat_map(|(vm, all)| all.iter().map(move |counter| (vm, counter)));
+    scrape
+        .rows(counters, |(vm, counter)| {
+            let own = vec![
+                ("vm", vm.to_string()),
+                ("direction", counter.direction.to_string()),
+                ("rule", counter.rule.clone()),
+            ];
+            [own, host_labels(host)].concat()
+        })
+        .add(
+            "blixard_firewall_packets_total",
+            "Packets that a rule of the VM's firewall has allowed on the host, or that its final rule has dropped.",
+            |(_, counter)| number(counter.packets),
+        );
 }

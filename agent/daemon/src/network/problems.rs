@@ -3,8 +3,10 @@
 use blixard_core::network::Directory;
 use blixard_core::types::{NodeName, VmName};
 use blixard_host::net::antispoof::{Attempt, Forgery};
-use blixard_host::net::exchange::{ServiceFault, Status};
+use blixard_host::net::exchange::{NOT_RUNNING, ServiceFault, Status};
 use blixard_host::net::private::{is_forwarding_off, route_within};
+use blixard_host::net::tap::NO_BRIDGE;
+use blixard_host::net::vm_firewall::Gap;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::boot_time;
@@ -39,15 +41,27 @@ pub fn of(host: &NodeName, status: &Status, directory: &Directory) -> Vec<Proble
             format!("see `journalctl -u blixard-taps` on {host}"),
         )
     });
-    let stopped = status
-        .is_expired(boot_time::now())
-        .then(|| ServiceFault::Failed("blixard-taps.service is not running".to_owned()));
+    let stopped = status.is_expired(boot_time::now()).then(|| ServiceFault::Failed(NOT_RUNNING.to_owned()));
     let services = directory
         .services
         .by_vm
         .keys()
         .filter_map(|vm| Some(of_service(host, vm, stopped.as_ref().or(status.service_faults.get(vm))?)));
     networks.chain(unfiltered).chain(services).chain(forged).collect()
+}
+
+pub fn of_firewalls(host: &NodeName, status: &Status, error: Option<String>) -> Vec<Problem> {
+    let code = ProblemCode::FirewallNotEnforced;
+    let of_host = error.map(|error| {
+        let message =
+            format!("{host} cannot install the VMs' firewalls, so its guests may have earlier rules or none: {error}");
+        Problem::new(code, Subject::Host(host.as_str()), message, format!("see `journalctl -u blixard-taps` on {host}"))
+    });
+    let gaps = status.firewalls.gaps.iter().map(|(id, gap)| {
+        let message = format!("the firewall of {id} cannot be enforced: {gap}");
+        Problem::new(code, Subject::Instance(&id.to_string()), message, Gap::HINT.to_owned())
+    });
+    of_host.into_iter().chain(gaps).collect()
 }
 
 fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
@@ -93,8 +107,21 @@ fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, 
     let correct = format!("correct the guest's network settings, and run `blixard vm restart {instance}`");
     let hint = match lan.as_ref().filter(|_| *forgery != Forgery::HostAddress) {
         None => correct,
+        Some(_)
+            if *forgery == Forgery::ForeignAddress
+                && !directory.host_addresses.contains_key(ip)
+                && directory.firewalls.policies.contains_key(&instance.vm) =>
+        {
+            format!("if the address is its own, add it to vms.{}.firewall.addresses; otherwise {correct}", instance.vm)
+        }
         Some(lan) => {
-            let otherwise = if *is_dropped { correct } else { format!("set networks.{lan}.antiSpoofing to drop them") };
+            let otherwise = if *is_dropped {
+                correct
+            } else if lan == NO_BRIDGE {
+                "give it a firewall to drop them".to_owned()
+            } else {
+                format!("set networks.{lan}.antiSpoofing to drop them")
+            };
             format!("if that is its job, set vms.{}.router; otherwise {otherwise}", instance.vm)
         }
     };

@@ -170,6 +170,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::NetworkUnavailable
         | Code::TunnelBroken
         | Code::ServiceDegraded
+        | Code::FirewallNotEnforced
         | Code::BackupOverdue
         | Code::BackupFailed
         | Code::BackupDamaged

@@ -47,10 +47,13 @@ pub(super) async fn instance(
     // Include events about the whole VM, such as updates.
     let is_own = |event: &proto::Event| event.instance == name || !event.vm.is_empty();
     let history = history(&api, EventsRequest { vm: id.vm.to_string(), ..EventsRequest::default() }, is_own).await?;
-    // Both are optional: a removed instance still has a history, and an unreachable host reports no usage.
+    // These are optional: a removed instance still has a history, and an unreachable host reports no usage.
     let explained = explain(&api, &name).await.ok();
     let uses = api.client().measure(proto::MeasureRequest { instance: name }).await.ok();
-    Ok(Json(json!({ "history": history, "explained": explained, "uses": uses.map(tonic::Response::into_inner) })))
+    let uses = uses.map(tonic::Response::into_inner);
+    let request = proto::ReadFirewallRequest { vm: id.vm.to_string(), freshness: Freshness::Stale.into() };
+    let firewall = api.client().read_firewall(request).await.ok().map(tonic::Response::into_inner);
+    Ok(Json(json!({ "history": history, "explained": explained, "uses": uses, "firewall": firewall })))
 }
 
 pub(super) async fn explain(api: &AuthenticatedApi, instance: &str) -> Result<proto::Explained, Status> {

@@ -1,7 +1,7 @@
 //! Access to a guest over the host's network: address discovery, TCP connections and traffic counters.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
@@ -12,6 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::TcpStream;
 
 use crate::guest::exec::GuestStream;
+use crate::net::link::link_local_address;
 use crate::net::{bridge, private};
 use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::runner::Runner;
@@ -148,13 +149,6 @@ fn discover_addresses(taps: &[String], links: &Path) -> Vec<SocketAddr> {
     neighbours
         .chain(macs().map(|(mac, bridge)| SocketAddrV6::new(link_local_address(mac), 0, 0, bridge).into()))
         .collect()
-}
-
-/// Returns the EUI-64 link-local address for a MAC address (RFC 4291, appendix A).
-fn link_local_address(mac: Mac) -> Ipv6Addr {
-    let mut octets = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, 0, 0, 0];
-    octets[13..].copy_from_slice(&mac[3..]);
-    octets.into()
 }
 
 fn format_mac(mac: Mac) -> String {

@@ -3,8 +3,8 @@
 //! A bridge is recreated when its unit restarts, for example during a NixOS switch, which leaves its taps detached.
 //! This service receives link events from the kernel and reattaches the taps. It has its own unit, so it depends
 //! neither on the agent nor on the bridge's creator. It also sets up private networks and services, publishes mDNS
-//! names, sends gratuitous ARP, keeps the taps' MTUs equal to their bridges', and installs the anti-spoofing rules,
-//! restoring them after a firewall reload.
+//! names, sends gratuitous ARP, keeps the taps' MTUs equal to their bridges', and installs the anti-spoofing rules and
+//! the VMs' firewalls, restoring them after a reload of the host's firewall.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,6 +25,7 @@ use super::port::{self, Port};
 use super::private::PrivateNetworks;
 use super::services::Services;
 use super::tap::Taps;
+use super::vm_firewall::Firewalls;
 use crate::fence::is_suspended;
 use crate::files::names_in;
 use crate::migration::held_for;
@@ -89,11 +90,13 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
     }
     let mut service = Service {
         run_dir,
-        directory: Directory::default(),
+        directory: None,
         verified_at: Instant::now(),
         filter: Filter::new(Status::read(run_dir).attempts),
         private: PrivateNetworks::new(run_dir, options.tunnel_port).map_err(TapServiceError::Key)?,
         services: Services::new(run_dir),
+        firewalls: Firewalls::new(),
+        owners: BTreeMap::new(),
         mtus: MtuSync::default(),
         announcer: GarpAnnouncer::default(),
         mdns: options.names.then(MdnsResponder::new).transpose().map_err(TapServiceError::Mdns)?,
@@ -107,18 +110,22 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), TapServiceError> {
             service.filter.table.verify();
             service.private.table.verify();
             service.services.verify();
+            service.firewalls.verify();
         }
     }
 }
 
 struct Service<'a> {
     run_dir: &'a RunDir,
-    /// It stays in force if its file is deleted.
-    directory: Directory,
+    /// It stays in force if its file is deleted. Until there is one, installed firewalls stay too.
+    directory: Option<Directory>,
     verified_at: Instant,
     filter: Filter,
     private: PrivateNetworks,
     services: Services,
+    firewalls: Firewalls,
+    /// The VM of each tap in the last pass, by interface index.
+    owners: BTreeMap<u32, VmUnit>,
     mtus: MtuSync,
     announcer: GarpAnnouncer,
     mdns: Option<MdnsResponder>,
@@ -151,24 +158,33 @@ impl Service<'_> {
         let run_dir = self.run_dir;
         let updated_at = boot_time::now();
         if let Some(current) = exchange::directory(run_dir).map_err(TapServiceError::Directory)? {
-            self.directory = current;
+            self.directory = Some(current);
         }
         // What concerns other hosts' instances comes first, because the rest takes longer with each VM.
-        let mut directory = self.directory.clone();
+        let mut directory = self.directory.clone().unwrap_or_default();
         let status = Status { updated_at, ..self.apply_directory(&mut directory) };
         let vms = installed(run_dir)?;
-        let mut ports: Vec<_> = vms.iter().flat_map(|vm| port::of(&vm.unit)).collect();
-        self.apply_ports(&directory, &ports, status);
+        let units: Vec<_> = vms.iter().map(|vm| vm.unit.clone()).collect();
+        let mut ports: Vec<_> = units.iter().flat_map(port::of).collect();
+        // A guest keeps its rules if its file is deleted or damaged.
+        let mut before = std::mem::take(&mut self.owners);
+        before.retain(|index, _| ports.iter().all(|port| port.index != *index));
+        ports.extend(
+            before.iter().filter_map(|(index, unit)| port::of(unit).into_iter().find(|port| port.index == *index)),
+        );
+        self.owners = ports.iter().map(|port| (port.index, port.unit.clone())).collect();
+        let firewalls = self.firewalls.status(&directory.firewalls, &units);
+        self.apply_ports(&directory, &ports, Status { firewalls, ..status });
         let (faults, attached) = attach_all(&vms);
         _ = self.errors.record("synchronize MTUs, so large packets may be lost", self.mtus.sync(&attached));
         _ = self.errors.record("publish the host's addresses", host_addresses::publish(run_dir));
         // A guest that is on hold or suspended may be running on another host. After a resume, the agent sets the
         // guest's clock and removes a file in the run directory, which wakes the service.
         let runs_here = |unit: &VmUnit| held_for(run_dir, &unit.instance).is_none() && !is_suspended(&unit.instance);
-        ports.retain(|port| runs_here(port.unit));
+        ports.retain(|port| runs_here(port.unit) && !before.contains_key(&port.index));
         _ = self.errors.record("announce VM addresses, so peers may use stale entries", self.announcer.sync(&ports));
         if let Some(mdns) = &mut self.mdns {
-            let units: Vec<_> = vms.into_iter().map(|vm| vm.unit).filter(runs_here).collect();
+            let units: Vec<_> = units.into_iter().filter(runs_here).collect();
             _ = self.errors.record("publish VM names over mDNS, so some may not resolve", mdns.sync(&units));
         }
         self.report(faults)
@@ -181,6 +197,11 @@ impl Service<'_> {
             self.verified_at = Instant::now();
             self.private.dns.verify(directory);
             _ = self.errors.record("count the connections of services", self.services.poll());
+            _ = self.errors.record("read the counters of the firewalls", self.firewalls.poll());
+        }
+        if self.errors.record("check translated connections", self.firewalls.prepare(&directory.firewalls)).is_err() {
+            // The taps would trust what this host forwards.
+            directory.services.by_vm.retain(|vm, _| !directory.firewalls.policies.contains_key(vm));
         }
         let created = self.errors.record("set up the private networks", self.private.sync(directory));
         let networks = directory.networks.keys().map(|name| (name.clone(), created.clone()));
@@ -199,8 +220,12 @@ impl Service<'_> {
     /// Installs the rules and the DHCP leases of the taps, and publishes the completed `status`.
     fn apply_ports(&mut self, directory: &Directory, ports: &[Port<'_>], mut status: Status) {
         let filtered = self.errors.record("apply the anti-spoofing rules", self.filter.sync(directory, ports));
+        let installed = if self.directory.is_some() { self.firewalls.sync(directory, ports) } else { Ok(()) };
+        status.firewalls.error = self.errors.record("install the firewalls", installed).and(filtered.clone()).err();
         // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.
-        if filtered.is_err() && ports.iter().any(|port| super::link::index(&port.tap).is_none()) {
+        if status.firewalls.error.is_some()
+            && ports.iter().any(|port| super::link::index(&port.tap) != Some(port.index))
+        {
             return;
         }
         if !directory.networks.is_empty() {
@@ -240,7 +265,10 @@ pub fn taps(unit: &VmUnit) -> Vec<String> {
 }
 
 /// Returns the VMs that are installed on this host.
-pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<InstalledVm>, TapServiceError> {
+///
+/// # Errors
+/// The run directory cannot be listed.
+pub fn installed(run_dir: &RunDir) -> Result<Vec<InstalledVm>, TapServiceError> {
     let path = run_dir.vms();
     let failed = |source| TapServiceError::List { path: path.display().to_string(), source };
     let names = names_in(&path).map_err(failed)?;

@@ -13,12 +13,14 @@ use blixard_sys::boot_time;
 use serde::{Deserialize, Serialize};
 
 use super::antispoof::Attempt;
+use super::vm_firewall::FirewallStatus;
 use crate::run_dir::{self, FileError, RunDir};
 
 /// How often the tap service looks for what causes no event, and renews its status.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The age from which a status shows that the service is not running.
 const EXPIRY: Duration = Duration::from_secs(30);
+pub const NOT_RUNNING: &str = "blixard-taps.service is not running, or cannot write to /run";
 
 /// What the tap service has done. Its release may differ from the agent's, so every field has a default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -39,6 +41,7 @@ pub struct Status {
     pub service_faults: BTreeMap<VmName, ServiceFault>,
     /// The connections that this host has sent to the replicas of each service.
     pub connections: BTreeMap<VmName, u64>,
+    pub firewalls: FirewallStatus,
 }
 
 /// Why a service does not work on this host.
@@ -67,9 +70,14 @@ impl Status {
 
     fn network_at(&self, name: &NetworkName, now: BootTime) -> Option<Result<(), String>> {
         if self.is_expired(now) {
-            return Some(Err("blixard-taps.service is not running".to_owned()));
+            return Some(Err(NOT_RUNNING.to_owned()));
         }
         self.networks.get(name).cloned()
+    }
+
+    /// Returns why the host cannot install the rules of firewalls.
+    pub fn firewall_error(&self, now: BootTime) -> Option<&str> {
+        if self.is_expired(now) { Some(NOT_RUNNING) } else { self.firewalls.error.as_deref() }
     }
 
     pub fn is_expired(&self, now: BootTime) -> bool {

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::net::addr::{SocketAddrArg, SocketAddrLen, SocketAddrOpaque};
 use rustix::net::{AddressFamily, SendFlags, SocketType, sendto, socket};
 
-use super::link;
+use super::link::{self, parse_mac};
 use super::port::Port;
 
 /// `BR_STATE_FORWARDING`. A bridge accepts no entry for a tap that its hypervisor has not opened yet.
@@ -74,11 +74,6 @@ fn vm_address(port: &Port<'_>) -> Option<VmAddress> {
         bridge_index: link::attribute(&port.tap, "master/ifindex")?,
     };
     (link::attribute(&port.tap, "brport/state") == Some(FORWARDING)).then_some(address)
-}
-
-fn parse_mac(mac: &str) -> Option<[u8; 6]> {
-    let bytes: Option<Vec<u8>> = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
-    bytes?.try_into().ok()
 }
 
 /// Announces an address of this host itself.

@@ -1,7 +1,7 @@
-//! Reads the attributes of network interfaces from the kernel.
+//! Reads the attributes of network interfaces from the kernel, and converts their addresses.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use if_addrs::IfAddr;
@@ -38,4 +38,26 @@ pub fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
             |link| if let IfAddr::V4(own) = link.addr { Some((link.name, own.ip, own.prefixlen)) } else { None },
         )
         .collect())
+}
+
+pub fn link_local_addresses_of_bridges() -> Vec<IpAddr> {
+    // The file is missing without IPv6. Each line begins with an address, and ends with its link.
+    let listing = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
+    let own = listing.lines().filter(|line| line.starts_with("fe80")).filter_map(|line| {
+        attribute::<String>(line.rsplit(' ').next()?, "bridge/bridge_id")?;
+        Some(Ipv6Addr::from_bits(u128::from_str_radix(line.split(' ').next()?, 16).ok()?).into())
+    });
+    own.collect()
+}
+
+/// Returns the EUI-64 link-local address for a MAC address (RFC 4291, appendix A).
+pub fn link_local_address(mac: [u8; 6]) -> Ipv6Addr {
+    let mut octets = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, 0, 0, 0];
+    octets[13..].copy_from_slice(&mac[3..]);
+    octets.into()
+}
+
+pub fn parse_mac(mac: &str) -> Option<[u8; 6]> {
+    let bytes: Option<Vec<u8>> = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
+    bytes?.try_into().ok()
 }

@@ -1,9 +1,11 @@
 //! The nftables tables that the tap service owns.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 use std::process::Command;
 
+use blixard_core::types::AddressSet;
 use blixard_sys::program::run_tool;
 use serde_json::Value;
 
@@ -11,7 +13,7 @@ use serde_json::Value;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum OnChange {
     Reset,
-    /// Chains also stay, without their rules.
+    /// Those that the new rules still declare keep their contents.
     Keep,
 }
 
@@ -50,6 +52,13 @@ impl Table {
         let new = if body.is_empty() { String::new() } else { format!("{table} {{\n{body}}}\n") };
         run_tool(Command::new("nft").args(["-f", "-"]), &format!("add {table}\n{clear} {table}\n{new}"))?;
         self.listing = if body.is_empty() { String::new() } else { self.list()? };
+        let unused = &declarations(&self.listing) - &declarations(&body);
+        if !unused.is_empty() {
+            let commands: Vec<_> =
+                unused.iter().map(|(kind, name)| format!("delete {kind} {} {name}", self.name)).collect();
+            run_tool(Command::new("nft").args(["-f", "-"]), &(commands.join("\n") + "\n"))?;
+            self.listing = self.list()?;
+        }
         self.body = Some(body);
         Ok(())
     }
@@ -83,6 +92,12 @@ impl Table {
     }
 }
 
+/// Returns the kind and the name of each object.
+fn declarations(text: &str) -> BTreeSet<(&str, &str)> {
+    let heads = text.lines().filter_map(|line| line.trim_start().split_once(" {")?.0.split_once(' '));
+    heads.filter(|(kind, name)| matches!(*kind, "chain" | "counter" | "set" | "map") && !name.contains(' ')).collect()
+}
+
 /// The first listing is not proof by itself, because the table may have been flushed just before it was taken.
 fn has_all_verdicts(listing: &str, body: &str) -> bool {
     let [found, written] = [listing, body]
@@ -112,6 +127,16 @@ fn objects(kind: &str, command: &[&str]) -> io::Result<Vec<Value>> {
 pub fn braced(elements: impl IntoIterator<Item = impl Display>) -> Option<String> {
     let elements: Vec<_> = elements.into_iter().map(|element| element.to_string()).collect();
     (!elements.is_empty()).then(|| format!("{{ {} }}", elements.join(", ")))
+}
+
+/// Returns the addresses of one IP version, which is `ip` or `ip6`.
+pub fn intervals(all: &AddressSet, family: &str) -> impl Iterator<Item = impl Display> {
+    all.intervals().filter(move |interval| interval.0.is_ipv4() == (family == "ip"))
+}
+
+/// Returns the same as an anonymous set.
+pub fn addresses(all: &AddressSet, family: &str) -> Option<String> {
+    braced(intervals(all, family))
 }
 
 /// Returns the declaration of a named set, which unlike an anonymous one may be empty.

@@ -1,5 +1,6 @@
 //! The existing taps of a VM, each with what the cluster has assigned to it.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use blixard_core::types::NetworkName;
@@ -25,6 +26,13 @@ pub struct Port<'a> {
     /// Known only for an interface with addresses from the cluster.
     pub mac: Option<String>,
     pub ips: Vec<IpAddr>,
+}
+
+impl Port<'_> {
+    /// Returns the interface's MAC address, or else all that the guest has.
+    pub fn possible_macs(&self) -> BTreeSet<String> {
+        self.mac.clone().map_or_else(|| Runner::of(&self.unit.runner).script().mac_addresses(), |mac| [mac].into())
+    }
 }
 
 pub fn of(unit: &VmUnit) -> Vec<Port<'_>> {

@@ -10,7 +10,6 @@ mod dns;
 mod forwarding;
 mod links;
 mod rules;
-pub mod start;
 mod tunnel;
 
 use std::collections::BTreeMap;

@@ -48,7 +48,7 @@ const IFF_VNET_HDR: u16 = 0x4000;
 const ARPHRD_ETHER: u16 = 1;
 
 /// Placeholder for the bridge of a routed tap.
-const NO_BRIDGE: &str = "/none";
+pub const NO_BRIDGE: &str = "/none";
 
 /// A runner's taps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

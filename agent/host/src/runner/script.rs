@@ -7,6 +7,7 @@ pub mod boot_files;
 pub mod qemu;
 mod volumes;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::read_text;
@@ -74,6 +75,22 @@ impl Script {
             || self.config_file().is_some_and(|config| config.contains("\"huge_pages\""))
     }
 
+    /// Returns the MAC addresses that the hypervisor gives to the guest.
+    pub fn mac_addresses(&self) -> BTreeSet<String> {
+        let text = format!("{} {}", self.command(), self.config_file().unwrap_or_default()).to_ascii_lowercase();
+        let tokens = text.split(|letter: char| letter != ':' && !letter.is_ascii_hexdigit());
+        tokens.filter(|token| token.split(':').map(str::len).eq([2; 6])).map(str::to_owned).collect()
+    }
+
+    /// Returns whether the hypervisor connects an interface by itself, as with user networking.
+    pub fn has_own_network(&self) -> bool {
+        self.option_values().iter().any(|(option, value)| match option.trim_start_matches('-') {
+            "netdev" | "nic" => !matches!(value.split(',').next(), Some("tap" | "type=tap" | "none")),
+            "net" | "n" => value.split(',').any(|part| matches!(part, "user" | "mode=user")),
+            _ => false,
+        })
+    }
+
     /// Returns whether the text occurs anywhere in the script.
     pub fn contains(&self, text: &str) -> bool {
         self.text.contains(text)
@@ -119,6 +136,22 @@ mod tests {
         let script = Script::new("exec ch --disk 'path=a b' \\\n \"path=c\" ${extra:-} # --disk d\n".to_owned());
         let values: Vec<_> = script.option_values().into_iter().filter(|(option, _)| option == "--disk").collect();
         assert_eq!(values.iter().map(|(_, value)| value).collect::<Vec<_>>(), ["path=a b", "path=c"]);
+    }
+
+    #[test]
+    fn interfaces_are_found_in_the_options_of_each_hypervisor() {
+        for (options, is_own) in [
+            ("-netdev 'tap,id=a,ifname=a' -device 'virtio-net-pci,netdev=a,mac=02:00:00:00:00:0A'", false),
+            ("-netdev 'user,id=a' -device 'virtio-net-pci,mac=02:00:00:00:00:0a' -device host=0000:01:00.0", true),
+            ("--net 'mac=02:00:00:00:00:0a,tap=user'", false),
+            ("-n mode=user,tapif=a,guest_mac=02:00:00:00:00:0a", true),
+        ] {
+            let script = Script::new(format!("exec hypervisor {options}"));
+            assert_eq!(
+                (script.mac_addresses(), script.has_own_network()),
+                (["02:00:00:00:00:0a".to_owned()].into(), is_own)
+            );
+        }
     }
 
     #[test]

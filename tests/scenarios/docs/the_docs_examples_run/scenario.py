@@ -195,6 +195,11 @@ def _(block):
     run(block)
 
 
+@prepares("vm reach", "vm firewall")
+def _(block):
+    run(block.replace("app-1", "web-0").replace("app", "web").replace("db", "web"))
+
+
 @prepares("vm resume")
 def _(block):
     if "vm pause" not in block.text:

@@ -85,6 +85,7 @@ with subtest("the web UI accepts only a user's password"):
     declare_anew(hosts)
     limited = manifest(alpha)
     limited["vms"]["db"]["diskLimits"] = {"bandwidthMiB": 20, "iops": 500}
+    limited["firewalls"] = {"db": {"inbound": [{"peers": ["@hosts"]}]}}
     apply(alpha, limited)
     for instance in ["web-0", "web-1", "db-0"]:
         wait_for_vm(hosts, instance)
@@ -165,8 +166,9 @@ with subtest("Back restores the filter, and a link opens in a new tab without th
     assert tab.evaluate("localStorage['blixard-key']") is None
     tab.close()
 
-with subtest("graphs show recorded usage and disk limits, and leave a gap where samples are missing"):
+with subtest("a VM shows its firewall, recorded usage and disk limits, with a gap where samples are missing"):
     open_view(viewer, "vms/db-0", "db-0")
+    expect(viewer.get_by_role("main")).to_contain_text(re.compile(r"inbound 1: everything from @hosts \(\d+ packets?\)"))
     memory = viewer.get_by_role("figure", name="Memory")
     expect(memory).to_contain_text(re.compile(r"used [\d.]+ MiB"))
     expect(viewer.get_by_role("figure", name="Disk bandwidth")).to_contain_text("limit 20 MiB/s")

@@ -26,7 +26,9 @@ pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
     } else if has_volumes {
         // Only a host without the runner has certainly not begun to create them.
         false
-    } else if check_constraints(member, &placement.constraints, &mut Err).is_err() {
+    } else if check_constraints(member, &placement.constraints, &mut Err).is_err()
+        || (state.has_firewall(&id.vm) && state.cannot_filter(placement.node))
+    {
         true
     } else {
         is_recorded

@@ -171,7 +171,7 @@ impl<'a> Search<'a> {
         let node = if placement.request.disk_mib > 0 {
             state.standby(id).map(|standby| standby.node).filter(|node| self.fits_for_migration(id, placement, *node))
         } else {
-            let request = Request::to_continue(placement);
+            let request = Request::to_continue(state, placement);
             let ranking = self.ranking(id, Role::Free, None);
             let spread = self.spread(&id.vm);
             let compatible = self.best(&request, &ranking, &spread, |room| reason(room.node).is_none());
@@ -187,7 +187,7 @@ impl<'a> Search<'a> {
     /// Returns whether an instance could run on `node` as it is placed now.
     pub fn fits_for_migration(&self, id: &InstanceId, placement: &Placement, node: NodeId) -> bool {
         let role = if placement.request.disk_mib > 0 { Role::Bound } else { Role::Free };
-        self.fits(id, node, &Request::to_continue(placement), role)
+        self.fits(id, node, &Request::to_continue(self.state, placement), role)
     }
 
     pub fn take_for_migration(&mut self, id: &InstanceId, placement: &Placement, node: NodeId) {

@@ -52,6 +52,8 @@ pub enum UnfitReason {
     Lacks(Need),
     /// The node's tunnel does not reach this host.
     CutOff(NodeName),
+    /// The VM has a firewall, and the node fails to install such rules.
+    CannotFilter,
     /// The node lacks the instance's runner, and has failed to fetch it.
     NoRunner(StorePath),
     /// The runner has a tap on the node's default bridge, which does not exist.
@@ -115,6 +117,7 @@ pub(crate) struct Requirements {
     pub failover: Failover,
     /// The runner, if some nodes cannot get it. Otherwise the replicas of a VM have equal requirements.
     pub scarce_runner: Option<StorePath>,
+    pub has_firewall: bool,
 }
 
 /// What an instance needs of a node.
@@ -127,15 +130,24 @@ impl Request {
     /// Returns what a new placement of an instance with `spec` needs.
     pub fn of(state: &State, id: &InstanceId, spec: &VmSpec) -> Self {
         let scarce_runner = spec.runners.get(usize::from(id.replica)).and_then(|runner| scarce(state, runner));
-        let requirements =
-            Requirements { constraints: spec.constraints(), failover: state.failover(spec), scarce_runner };
+        let requirements = Requirements {
+            constraints: spec.constraints(),
+            failover: state.failover(spec),
+            scarce_runner,
+            has_firewall: state.has_firewall(&id.vm),
+        };
         Self { requirements, resources: state.request(spec) }
     }
 
     /// Returns what an instance needs to continue as it is placed. A migration has its own check of the runners.
-    pub fn to_continue(placement: &Placement) -> Self {
+    pub fn to_continue(state: &State, placement: &Placement) -> Self {
         let constraints = placement.constraints.clone();
-        let requirements = Requirements { constraints, failover: placement.unit.failover, scarce_runner: None };
+        let requirements = Requirements {
+            constraints,
+            failover: placement.unit.failover,
+            scarce_runner: None,
+            has_firewall: state.has_firewall(&placement.unit.instance.vm),
+        };
         Self { requirements, resources: placement.reserved }
     }
 
@@ -201,7 +213,7 @@ pub(crate) fn check_host(
         Some(status) => report(UnfitReason::NotAlive { since: status.since })?,
         None => report(UnfitReason::NotRegistered)?,
     }
-    let Requirements { constraints, failover, scarce_runner } = match needs {
+    let Requirements { constraints, failover, scarce_runner, has_firewall } = match needs {
         Demand::OfTask(labels) => return check_labels(info, labels, report),
         Demand::OfInstance(requirements) => requirements,
     };
@@ -211,6 +223,9 @@ pub(crate) fn check_host(
         && let Some(peer) = state.cut_off_from(id)
     {
         report(UnfitReason::CutOff(state.nodes()[&peer].name.clone()))?;
+    }
+    if *has_firewall && state.cannot_filter(id) {
+        report(UnfitReason::CannotFilter)?;
     }
     if let Some(runner) = scarce_runner.as_ref().filter(|runner| state.hosts_without(runner).contains(&id)) {
         let lacks_bridge = info.runners.as_ref().is_some_and(|inventory| inventory.lacks_bridge(runner));

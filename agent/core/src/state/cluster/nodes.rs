@@ -78,7 +78,10 @@ impl State {
         let role = member.token_role.unwrap_or(role);
         self.dirty.endpoints |= member.address != *address
             || member.info.as_ref().is_none_or(|known| {
-                known.addresses != info.addresses || known.tunnel != info.tunnel || known.services != info.services
+                known.addresses != info.addresses
+                    || known.tunnel != info.tunnel
+                    || known.services != info.services
+                    || known.firewalls != info.firewalls
             });
         if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);

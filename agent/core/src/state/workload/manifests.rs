@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{ManifestOrigin, ManifestReply, Reply};
 use crate::format::{self, VALUES_SINCE};
 use crate::manifest::{
-    AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, networks, nodes, services,
+    AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, firewalls, networks, nodes, services,
 };
 use crate::refusal::Refusal;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
@@ -278,8 +278,11 @@ impl State {
     pub fn settings_diff(&self, manifest: &Manifest) -> Vec<Difference> {
         let mut lines = self.settings().differences(&manifest.cluster);
         lines.extend(nodes::differences(self.declared_nodes(), &manifest.nodes));
-        lines.extend(networks::differences(self.manifest_outline().unwrap_or(&Manifest::default()), manifest));
+        let empty = Manifest::default();
+        let current = self.manifest_outline().unwrap_or(&empty);
+        lines.extend(networks::differences(current, manifest));
         lines.extend(services::differences(self.services(), &manifest.services));
+        lines.extend(firewalls::differences(current, manifest));
         lines
     }
 

@@ -86,12 +86,14 @@ pub trait Instances: Send + Sync {
     fn task_files(&self) -> crate::api::TaskFiles;
     /// Returns the resource usage that this host has recorded.
     fn usage_history(&self) -> History;
+    /// Returns what the tap service has done.
+    fn network_status(&self) -> blixard_host::net::exchange::Status;
 }
 
 /// Returns how long a server waits for the target host to start its response to `request`.
 fn host_response_timeout(request: &ReplayRequest) -> Duration {
     match Rpc::from_name(method(request)) {
-        Some(Rpc::Measure | Rpc::MeasureHost) => USAGE_RESPONSE_TIMEOUT,
+        Some(Rpc::Measure | Rpc::MeasureHost | Rpc::ReadHostFirewall) => USAGE_RESPONSE_TIMEOUT,
         Some(Rpc::ReadUsage) => HISTORY_RESPONSE_TIMEOUT,
         _ => ACTION_RESPONSE_TIMEOUT,
     }

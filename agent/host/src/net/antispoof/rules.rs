@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use blixard_core::network::Directory;
-use blixard_core::types::{AddressRange, NetworkName};
+use blixard_core::types::{AddressRange, AddressSet, Interval, NetworkName};
 
 use super::Forgery;
 use crate::net::port::{Port, Segment};
-use crate::net::{nft, private, routes};
+use crate::net::{link, nft, private, routes};
 
 /// The kinds of NDP packets from whose source address neighbours learn.
 const NDP: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit, nd-router-advert }";
@@ -24,6 +24,27 @@ const CLAIMS: [Field; 3] = [
 ];
 const SOURCE_4: Field = Field { packets: "", address: "ip saddr", version: 4 };
 const SOURCE_6: Field = Field { packets: "", address: "ip6 saddr", version: 6 };
+/// All places in which a packet names its sender.
+const SENDERS: [Field; 4] = [CLAIMS[0], CLAIMS[2], SOURCE_4, SOURCE_6];
+/// Spares most packets the other rules, which would pass them too.
+const ORDINARY: &str = "chain ordinary {
+    ether type != ip return
+    iif . ip saddr != @own4 return
+    meta l4proto tcp accept
+    udp sport != 67 udp dport != 68 accept
+}
+";
+/// What could hide a forgery from the other rules: other encapsulations, DHCP from unusual ports, redirects, and
+/// fragments that need not have their protocol's header (RFC 7113).
+const EVASIVE: &str = "chain drop-evasive {
+    ether type != { ip, ip6, arp, 0x8035 } drop
+    udp sport { 67, 547 } drop
+    udp dport { 68, 546 } drop
+    icmp type { redirect, router-advertisement } drop
+    icmpv6 type nd-redirect drop
+    frag nexthdr { 0, 43, 44, 51, 60 } drop
+}
+";
 const SERVERS: [(Forgery, Field); 3] = [
     (Forgery::DhcpReply, Field { packets: "udp sport 67 udp dport 68", ..SOURCE_4 }),
     (Forgery::DhcpReply, Field { packets: "udp sport 547 udp dport 546", ..SOURCE_6 }),
@@ -52,6 +73,7 @@ impl Policy {
     pub fn of(directory: &Directory, port: &Port<'_>) -> Self {
         match &port.segment {
             Segment::Lan(_) if directory.routers.contains(&port.unit.instance.vm) => Self::Allow,
+            Segment::Lan(_) if directory.firewalls.policies.contains_key(&port.unit.instance.vm) => Self::Drop,
             Segment::Lan(name) if !directory.anti_spoofing.contains_key(name) => Self::Report,
             Segment::Lan(_) | Segment::Private(_) => Self::Drop,
         }
@@ -91,10 +113,14 @@ fn sets(directory: &Directory, ports: &[Port<'_>], version: u8) -> String {
         directory.lan_ranges.iter().chain(ports.iter().flat_map(guarded)).filter(|range| is_own_version(&range.first));
     let mut reserved: BTreeSet<_> = ranges.map(|range| format!("{}-{}", range.first, range.last)).collect();
     reserved.extend(hosts.iter().copied().chain(gateways).map(|ip| ip.to_string()));
-    let own = ports
-        .iter()
-        .flat_map(|port| port.unit.ips().into_iter().filter(is_own_version).map(|ip| format!("{} . {ip}", port.index)));
-    let mut text = nft::set(&format!("hosts{version}"), &kind, hosts);
+    let declared = &directory.firewalls.static_addresses;
+    reserved.extend(declared.keys().copied().filter(is_own_version).map(|ip| ip.to_string()));
+    let own = ports.iter().flat_map(|port| {
+        let fixed =
+            declared.iter().filter(|(ip, vm)| **vm == port.unit.instance.vm && !hosts.contains(ip)).map(|(ip, _)| *ip);
+        fixed.chain(port.unit.ips()).filter(is_own_version).map(|ip| format!("{} . {ip}", port.index))
+    });
+    let mut text = nft::set(&format!("hosts{version}"), &kind, &hosts);
     text += &nft::set(&format!("reserved{version}"), &format!("{kind}; flags interval; auto-merge"), reserved);
     text += &nft::set(&format!("own{version}"), &format!("iface_index . {kind}"), own);
     for name in Forgery::ALL.map(Forgery::set) {
@@ -127,7 +153,10 @@ fn shared_chains() -> String {
         text.extend(SERVERS.map(|(forgery, field)| catch(forgery, field, "", policy)));
         text += "}\n";
     }
-    text
+    for (number, field) in SENDERS.into_iter().enumerate() {
+        _ = writeln!(text, "chain foreign{number} {{\n{}}}", catch(Forgery::ForeignAddress, field, "", Policy::Drop));
+    }
+    text + ORDINARY + EVASIVE
 }
 
 /// Returns the ranges at the time of the VM's placement. A later range must not disconnect a running guest.
@@ -136,7 +165,10 @@ fn guarded<'a>(port: &Port<'a>) -> &'a [AddressRange] {
 }
 
 fn of_lan(directory: &Directory, port: &Port<'_>) -> String {
-    let mut text = "jump host-claims\n".to_owned();
+    let firewall = directory.firewalls.policies.get(&port.unit.instance.vm);
+    let macs = if firewall.is_some() { port.possible_macs() } else { port.mac.iter().cloned().collect() };
+    let mut text = nft::braced(&macs).map(|own| format!("ether saddr {own} jump ordinary\n")).unwrap_or_default();
+    text += "jump host-claims\n";
     text.extend(port.mac.iter().map(|mac| format!("ether saddr != {mac} drop\n")));
     for AddressRange { first, last, .. } in guarded(port) {
         for Field { packets, address, version } in
@@ -145,11 +177,30 @@ fn of_lan(directory: &Directory, port: &Port<'_>) -> String {
             _ = writeln!(text, "{packets} {address} {first}-{last} iif . {address} != @own{version} drop");
         }
     }
-    text + match Policy::of(directory, port) {
-        Policy::Allow => "",
-        Policy::Report => "jump report-forged\n",
-        Policy::Drop => "jump drop-forged\n",
+    match (Policy::of(directory, port), firewall) {
+        (Policy::Allow, _) => text,
+        (Policy::Report, _) => text + "jump report-forged\n",
+        (Policy::Drop, None) => text + "jump drop-forged\n",
+        (Policy::Drop, Some(firewall)) => text + &with_firewall(port, &macs, &firewall.declared_addresses),
     }
+}
+
+/// Limits a guest on a LAN to its own MAC addresses, and to its own IP addresses if any is known.
+fn with_firewall(port: &Port<'_>, macs: &BTreeSet<String>, declared: &AddressSet) -> String {
+    let mut text = "jump drop-forged\njump drop-evasive\n".to_owned();
+    text.extend(nft::braced(macs).map(|own| format!("ether saddr != {own} drop\narp saddr ether != {own} drop\n")));
+    if port.ips.is_empty() && declared.is_empty() {
+        return text;
+    }
+    let link_local = macs.iter().filter_map(|mac| Some(link::link_local_address(link::parse_mac(mac)?).into()));
+    let unspecified = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
+    let known = link_local.chain(unspecified).chain(port.ips.iter().copied()).map(Interval::from);
+    let own = known.chain(declared.intervals()).collect();
+    for (number, field) in SENDERS.into_iter().enumerate() {
+        let own = nft::addresses(&own, if field.version == 4 { "ip" } else { "ip6" }).unwrap_or_default();
+        _ = writeln!(text, "{} {} != {own} goto foreign{number}", field.packets, field.address);
+    }
+    text
 }
 
 /// Returns `None` if the guest has no address in the network.

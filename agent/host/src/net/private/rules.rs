@@ -15,7 +15,7 @@ use crate::net::nft;
 pub fn table(directory: &Directory) -> String {
     let Some(slot) = directory.slot.filter(|_| !directory.networks.is_empty()) else { return String::new() };
     let peers = directory.peers.values().filter_map(|peer| peer.address.ip());
-    let hosts: BTreeSet<_> = directory.host_addresses.keys().copied().chain(peers).filter(IpAddr::is_ipv4).collect();
+    let hosts: BTreeSet<_> = directory.protected_addresses().chain(peers).filter(IpAddr::is_ipv4).collect();
     let subnets = directory.networks.values().map(|network| network.settings.subnet);
     let mut text = nft::set("hosts", "ipv4_addr", hosts) + &nft::set("subnets", "ipv4_addr; flags interval", subnets);
     let replicas = directory.services.by_vm.values().flat_map(|service| &service.replicas);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
 use blixard_core::manifest::PublishedPort;
 use blixard_core::network::Directory;
@@ -50,9 +51,11 @@ pub fn table(directory: &Directory, frontends: &[Frontend]) -> String {
         append("prerouting", &format!("{from_guest} ip daddr {subnet} goto internal"));
         if !network.settings.nat {
             append("prerouting", &format!("{from_guest} accept"));
-        } else if let Some(hosts) = braced(directory.host_addresses.keys().filter(|ip| ip.is_ipv4())) {
-            // A guest cannot reach other hosts, so its own takes their place.
-            append("prerouting", &format!("{from_guest} ip daddr {hosts} goto on-hosts"));
+        } else if let Some(hosts) =
+            braced(directory.protected_addresses().filter(IpAddr::is_ipv4).collect::<BTreeSet<_>>())
+        {
+            // A guest cannot reach other hosts, so its own takes their place. Only that knows the client for a firewall.
+            append("prerouting", &format!("{from_guest} ip daddr {hosts} goto published"));
         }
     }
     append("prerouting", "fib daddr type local goto published");

@@ -62,7 +62,8 @@ fn targets(frontend: &Frontend) -> Vec<SocketAddrV4> {
     frontend.targets.iter().map(|ip| SocketAddrV4::new(*ip, guest_port.get())).collect()
 }
 
-/// The chain follows the translation. A response suppresses the counting for longer than the time between two readings.
+/// The chain follows the translation and the VM's firewall. A response suppresses the counting for longer than the time
+/// between two readings.
 fn rules(targets: &str) -> String {
     const SET: &str = "type ipv4_addr . inet_service; flags dynamic, timeout; size 65535";
     const FROM: &str = "ip saddr . tcp sport";
@@ -71,7 +72,7 @@ fn rules(targets: &str) -> String {
         "set responded {{ {SET}; timeout 10s; }}
         set pending {{ {SET}; timeout 1m; }}
         chain prerouting {{
-            type filter hook prerouting priority -99;
+            type filter hook prerouting priority -98;
             tcp flags & (syn | rst) == 0 accept
             ct status dnat ct direction reply update @responded {{ {FROM} }} delete @pending {{ {FROM} }}
             ct status dnat tcp flags & syn == syn ip ttl > 1 {TO} != @responded {TO} {targets} update @pending {{ {TO} counter }}

@@ -44,6 +44,7 @@ impl fmt::Display for UnfitReason {
             }
             Self::Lacks(Need::Network(name)) => write!(f, "has not set up the private network {name}"),
             Self::CutOff(peer) => write!(f, "its tunnel to {peer} does not work"),
+            Self::CannotFilter => write!(f, "cannot install firewall rules"),
             Self::DiskFull => write!(f, "its disk is full"),
             Self::NoDefaultBridge => write!(f, "lacks its default bridge"),
             Self::NoRunner(_) => write!(f, "cannot fetch the runner"),
@@ -90,6 +91,7 @@ impl UnfitReason {
                 format!("set services.blixard.tunnel.enable on {host}, or see `blixard status`")
             }
             Self::CutOff(_) => "repair the tunnel as `blixard status` describes".to_owned(),
+            Self::CannotFilter => format!("see `journalctl -u blixard-taps` on {host}"),
             Self::DiskFull => format!("free some disk space on {host}"),
             Self::NoDefaultBridge => format!("create the bridge that vms.bridge names on {host}"),
             Self::NoRunner(runner) => format!(

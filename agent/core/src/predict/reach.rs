@@ -1,0 +1,328 @@
+//! Whether one machine can open a connection to another, on each path between them, and what decides that.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
+
+use crate::manifest::{Direction, PrivateNetwork, Protocol, Rule};
+use crate::state::{Resolver, State};
+use crate::types::{InstanceId, Interval, InvalidValue, NetworkName, Prefix, RulePeer, VmName, excerpt};
+
+/// `tcp/5432`, `udp/53` or `icmp`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Traffic {
+    Port(Protocol, u16),
+    Ping,
+}
+
+impl FromStr for Traffic {
+    type Err = InvalidValue;
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        let lower = text.to_ascii_lowercase();
+        let (protocol, port) = lower.split_once('/').unwrap_or(("tcp", &lower));
+        match (protocol, port.parse()) {
+            ("tcp", Ok(port @ 1..)) => Ok(Self::Port(Protocol::Tcp, port)),
+            ("udp", Ok(port @ 1..)) => Ok(Self::Port(Protocol::Udp, port)),
+            _ if lower == "icmp" => Ok(Self::Ping),
+            _ => Err(InvalidValue::Traffic { text: excerpt(text) }),
+        }
+    }
+}
+
+impl fmt::Display for Traffic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Port(protocol, port) => write!(f, "{protocol}/{port}"),
+            Self::Ping => f.write_str("icmp"),
+        }
+    }
+}
+
+impl Traffic {
+    fn is_in(self, rule: &Rule) -> bool {
+        match self {
+            Self::Port(protocol, port) => rule.ports(protocol).contains(port),
+            Self::Ping => rule.has_icmp(),
+        }
+    }
+}
+
+/// The worst comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Verdict {
+    Denied,
+    /// It depends on an address that the cluster does not know.
+    Unknown,
+    Allowed,
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Denied => "denied",
+            Self::Unknown => "unknown",
+            Self::Allowed => "allowed",
+        })
+    }
+}
+
+/// One address of a machine.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct End {
+    pub instance: Option<InstanceId>,
+    /// `None` for a guest on a LAN that configures its own.
+    pub ip: Option<IpAddr>,
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.instance, self.ip) {
+            (Some(id), Some(ip)) => write!(f, "{id} ({ip})"),
+            (None, Some(ip)) => ip.fmt(f),
+            (Some(id), None) => write!(f, "{id} (unknown address)"),
+            (None, None) => f.write_str("an unknown address"),
+        }
+    }
+}
+
+pub struct Path {
+    pub from: End,
+    pub to: End,
+    pub traffic: Traffic,
+    /// What each firewall or network on the way decides, and why.
+    pub steps: Vec<Step>,
+    /// The VMs whose firewalls are on the way.
+    pub vms: Vec<VmName>,
+}
+
+type Step = (Verdict, String);
+
+impl Path {
+    pub fn verdict(&self) -> Verdict {
+        self.steps.iter().map(|(verdict, _)| *verdict).min().unwrap_or(Verdict::Allowed)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReachError {
+    #[error("{0:?} is not a VM, an instance or an IP address; hint: `blixard vm ls` lists the VMs")]
+    Unknown(String),
+    #[error("{0} has no address, because it has never been placed; hint: see `blixard explain {0}`")]
+    NotPlaced(InstanceId),
+    #[error("the cluster has no manifest, and so no firewalls")]
+    NoManifest,
+    #[error("the two have no known address of the same IP version")]
+    NoCommonVersion,
+}
+
+/// Returns the paths between two VMs, instances or addresses. A VM stands for its first replica.
+///
+/// # Errors
+/// See [`ReachError`].
+pub fn paths(state: &State, from: &str, to: &str, traffic: Traffic) -> Result<Vec<Path>, ReachError> {
+    let tracer = Tracer { state, resolver: state.resolver().ok_or(ReachError::NoManifest)? };
+    let mut targets: Vec<_> = tracer.ends(to)?.into_iter().map(|end| (end, traffic)).collect();
+    targets.extend(tracer.published_ports(to, traffic));
+    let sources = tracer.ends(from)?;
+    let mut paths = Vec::new();
+    for (to, traffic) in targets {
+        let is_ipv6 = to.ip.as_ref().is_some_and(IpAddr::is_ipv6);
+        let mut usable: Vec<_> =
+            sources.iter().filter(|from| from.ip.is_none_or(|ip| ip.is_ipv6() == is_ipv6)).collect();
+        // A guest prefers its address in the destination's network.
+        let is_neighbour = |from: &&End| tracer.network(from) == tracer.network(&to);
+        if usable.iter().any(is_neighbour) {
+            usable.retain(is_neighbour);
+        }
+        for from in usable {
+            let ends = from.instance.iter().chain(&to.instance).map(|id| &id.vm);
+            let vms = ends.chain(tracer.translation(&to, traffic).map(|(vm, _)| vm)).cloned().collect();
+            paths.push(Path {
+                vms,
+                steps: tracer.steps(from, &to, traffic),
+                from: from.clone(),
+                to: to.clone(),
+                traffic,
+            });
+        }
+    }
+    if paths.is_empty() { Err(ReachError::NoCommonVersion) } else { Ok(paths) }
+}
+
+struct Tracer<'a> {
+    state: &'a State,
+    resolver: Resolver<'a>,
+}
+
+fn first_replica(vm: &VmName) -> InstanceId {
+    InstanceId { vm: vm.clone(), replica: 0 }
+}
+
+impl Tracer<'_> {
+    fn ends(&self, name: &str) -> Result<Vec<End>, ReachError> {
+        let instances = self.state.instances();
+        if let Ok(ip) = name.parse() {
+            let is_service = |id: &InstanceId| self.state.service_address(&id.vm).map(IpAddr::V4) == Some(ip);
+            let owner = instances.keys().find(|id| self.addresses(id).contains(&ip) || is_service(id));
+            return Ok(vec![End { instance: owner.cloned(), ip: Some(ip) }]);
+        }
+        let candidates = [name.parse().ok(), name.parse().ok().as_ref().map(first_replica)];
+        let id = candidates.into_iter().flatten().find(|id| instances.contains_key(id));
+        let id = id.ok_or_else(|| ReachError::Unknown(excerpt(name)))?;
+        let mut ips: Vec<_> = self.addresses(&id).into_iter().map(Some).collect();
+        if ips.is_empty() && self.state.vm(&id.vm).is_some_and(|vm| !vm.spec.addresses.is_empty()) {
+            return Err(ReachError::NotPlaced(id));
+        }
+        ips.resize(ips.len().max(1), None);
+        Ok(ips.into_iter().map(|ip| End { instance: Some(id.clone()), ip }).collect())
+    }
+
+    fn addresses(&self, id: &InstanceId) -> Vec<IpAddr> {
+        let assigned = self.state.instances()[id].addresses().iter().flat_map(|assigned| assigned.ips.iter().copied());
+        assigned.chain(self.resolver.manifest.static_addresses(&id.vm)).collect()
+    }
+
+    /// Returns where a VM publishes this port of its guests. One host stands for all.
+    fn published_ports(&self, name: &str, traffic: Traffic) -> Vec<(End, Traffic)> {
+        let service = name.parse::<VmName>().ok().and_then(|vm| self.state.services().get(&vm));
+        let ports = service.into_iter().flat_map(|service| &service.publish);
+        let ends = ports.filter(|port| traffic == Traffic::Port(port.protocol, port.guest_port.get())).map(|port| {
+            let ip =
+                port.address.map(IpAddr::V4).or_else(|| self.state.nodes().values().find_map(|node| node.address.ip()));
+            (End { instance: None, ip }, Traffic::Port(port.protocol, port.port.get()))
+        });
+        ends.collect()
+    }
+
+    /// Returns the VM and its port, if `to` is a published port.
+    fn translation(&self, to: &End, traffic: Traffic) -> Option<(&VmName, Traffic)> {
+        let is_host = self.is_host(to) && self.network(to).is_none();
+        let mut all =
+            self.state.services().iter().flat_map(|(vm, service)| service.publish.iter().map(move |port| (vm, port)));
+        let (vm, port) = all.find(|(_, port)| {
+            traffic == Traffic::Port(port.protocol, port.port.get())
+                && matches!(to.ip, Some(IpAddr::V4(ip)) if port.address.map_or(is_host, |floating| floating == ip))
+        })?;
+        Some((vm, Traffic::Port(port.protocol, port.guest_port.get())))
+    }
+
+    fn is_host(&self, end: &End) -> bool {
+        end.ip.is_some_and(|ip| self.resolver.hosts.contains(ip))
+    }
+
+    /// Returns the private network of an address.
+    fn network(&self, end: &End) -> Option<(&NetworkName, &PrivateNetwork)> {
+        self.state.private_networks().iter().find(|(_, network)| end.ip.is_some_and(|ip| network.subnet.contains(ip)))
+    }
+
+    fn steps(&self, from: &End, to: &End, traffic: Traffic) -> Vec<Step> {
+        let own = self.network(from).filter(|_| !self.is_host(from));
+        if matches!(traffic, Traffic::Port(_, 53))
+            && own.is_some_and(|(_, own)| to.ip == Some(own.subnet.gateway().into()))
+        {
+            return vec![(Verdict::Allowed, "a guest always reaches the DNS server of its private network".to_owned())];
+        }
+        let own_service = from.instance.as_ref().and_then(|id| self.state.service_address(&id.vm)).map(IpAddr::V4);
+        if from == to || own_service.is_some_and(|ip| to.ip == Some(ip)) {
+            return vec![(Verdict::Allowed, "the guest has this address itself".to_owned())];
+        }
+        let mut steps =
+            from.instance.iter().map(|id| self.check(&id.vm, Direction::Outbound, to, traffic)).collect::<Vec<_>>();
+        let translation = self.translation(to, traffic);
+        if let Some(obstacle) = self.obstacle(from, to, traffic) {
+            steps.push((Verdict::Denied, obstacle));
+        } else if let Some((vm, traffic)) = translation {
+            steps.push((Verdict::Allowed, format!("the host forwards it to {vm} on {traffic}")));
+            steps.push(self.check(vm, Direction::Inbound, from, traffic));
+        } else if let Some(id) = &to.instance {
+            steps.push(self.check(&id.vm, Direction::Inbound, &self.source_at(from, to), traffic));
+            if self.is_host(from) && self.state.has_firewall(&id.vm) {
+                steps.push((Verdict::Allowed, format!("root needs no rule on the host of {id}")));
+            }
+        }
+        steps.extend([(from, Direction::Outbound), (to, Direction::Inbound)].into_iter().filter_map(
+            |(end, direction)| {
+                let vm = self.possible_owner(end, direction)?;
+                Some((
+                    Verdict::Unknown,
+                    format!("if {end} belongs to {vm}, which may use its prefix, the rules of {vm} apply"),
+                ))
+            },
+        ));
+        steps
+    }
+
+    /// Returns a VM that filters `direction`, and may have chosen this address from a declared prefix.
+    fn possible_owner(&self, end: &End, direction: Direction) -> Option<&VmName> {
+        let ip = end.ip.filter(|_| end.instance.is_none() && !self.is_host(end))?;
+        let mut filtered = self
+            .resolver
+            .manifest
+            .firewalls
+            .iter()
+            .filter(|(vm, _)| self.state.firewall_rules(vm, direction).is_some());
+        Some(
+            filtered
+                .find(|(_, own)| own.addresses.iter().any(|prefix| Prefix::around(ip, prefix.length()) == *prefix))?
+                .0,
+        )
+    }
+
+    /// Returns why the networks have no such path.
+    fn obstacle(&self, from: &End, to: &End, traffic: Traffic) -> Option<String> {
+        let is_published = self.translation(to, traffic).is_some();
+        let is_floating = matches!(to.ip, Some(IpAddr::V4(ip)) if self.state.floating_service(ip).is_some());
+        let is_metadata = matches!(to.ip, Some(IpAddr::V4(ip)) if ip.is_link_local());
+        match (self.network(from), self.network(to)) {
+            _ if is_floating && !is_published && traffic != Traffic::Ping => {
+                Some("this port is not published".to_owned())
+            }
+            _ if self.is_host(from) => None,
+            (own, Some(other)) if own != Some(other) => {
+                Some(format!("{from} is not on the private network {}", other.0))
+            }
+            (Some((name, own)), None) if !own.nat => Some(format!("the private network {name} has no NAT")),
+            (Some(_), Some(_)) if traffic == Traffic::Ping => None,
+            (Some((name, _)), _) if is_metadata || ((is_floating || self.is_host(to)) && !is_published) => {
+                Some(format!(
+                    "the private network {name} reaches no link-local address, and only the published ports of hosts"
+                ))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the source by which the rules of `to` judge a connection.
+    fn source_at(&self, from: &End, to: &End) -> End {
+        let nodes = self.state.nodes();
+        let ip = match (self.network(from), self.network(to)) {
+            (None, Some((_, network))) => {
+                let host = from.ip.and_then(|ip| self.state.reserved_addresses().hosts.get(&ip).copied());
+                host.and_then(|host| nodes[&host].slot).map(|slot| network.subnet.host(slot).into())
+            }
+            (Some(_), None) if to.ip.is_none() => {
+                from.instance.as_ref().and_then(|id| nodes.get(&self.state.placement(id)?.node)?.address.ip())
+            }
+            _ => return from.clone(),
+        };
+        End { instance: None, ip }
+    }
+
+    fn check(&self, vm: &VmName, direction: Direction, peer: &End, traffic: Traffic) -> Step {
+        let Some(rules) = self.resolver.policy(vm).rules.remove(&direction) else {
+            return (Verdict::Allowed, format!("{vm} does not filter {direction} traffic"));
+        };
+        let addresses = peer.ip.map_or(Prefix::around(Ipv4Addr::UNSPECIFIED.into(), 0).into(), Interval::from);
+        let mut step = (Verdict::Denied, format!("{vm} drops it: no {direction} rule has {traffic} for {peer}"));
+        for (number, rule) in (1..).zip(&rules).filter(|(_, rule)| traffic.is_in(&rule.declared)) {
+            let named = format!("{direction} rule {number}: {}", rule.declared.describe(direction));
+            let has_prefix = rule.declared.peers.iter().any(|one| matches!(one, RulePeer::Prefix(_) | RulePeer::Any));
+            if rule.addresses.contains(addresses) {
+                return (Verdict::Allowed, format!("{vm} allows it by {named}"));
+            } else if peer.ip.is_none() && has_prefix {
+                step = (Verdict::Unknown, format!("{vm} allows it if {peer} matches {named}"));
+            }
+        }
+        step
+    }
+}

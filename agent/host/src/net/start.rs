@@ -1,0 +1,93 @@
+//! Keeps a launcher from starting a guest before its private networks exist and its taps are filtered.
+
+use std::time::{Duration, Instant};
+
+use blixard_core::types::{BootTime, NetworkName};
+use blixard_core::unit::VmUnit;
+use blixard_sys::boot_time;
+
+use super::exchange::{self, Status};
+use super::link;
+use super::private::network_of;
+use super::tap::Taps;
+use super::vm_firewall::Gap;
+use crate::run_dir::RunDir;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The interval grows with the wait, or hundreds of launchers would starve the service that they wait for.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const TIMED_OUT: &str = "timed out";
+
+#[derive(Debug, thiserror::Error)]
+pub enum NotReady {
+    #[error("the private network {network} is not ready on this host: {cause}\nhint: see `journalctl -u blixard-taps`")]
+    Network { network: NetworkName, cause: String },
+    #[error("its firewall is not installed: {0}\nhint: see `journalctl -u blixard-taps`")]
+    Firewall(String),
+    #[error("its firewall cannot be enforced: {0}\nhint: {hint}", hint = Gap::HINT)]
+    Gap(Gap),
+}
+
+/// Waits for the bridges, before the taps are created.
+///
+/// # Errors
+/// The tap service has not created one in time.
+pub fn await_bridges(run_dir: &RunDir, taps: &Taps) -> Result<(), NotReady> {
+    await_networks(run_dir, taps, |_, network, _| link::index(&network.bridge()).is_some())
+}
+
+/// Waits for the rules and the DHCP leases of the taps, which were created after `began`.
+///
+/// The agent starts a VM only once the directory has its firewall.
+///
+/// # Errors
+/// The tap service has not installed them in time, or they would not cover all of the guest's traffic.
+pub fn await_rules(run_dir: &RunDir, unit: &VmUnit, taps: &Taps, began: BootTime) -> Result<(), NotReady> {
+    await_networks(run_dir, taps, |status, _, tap| is_filtered(status, tap))?;
+    let vm = &unit.instance.vm;
+    let directory = exchange::directory(run_dir).ok().flatten();
+    // The tap service keeps a directory whose file was deleted.
+    let is_known = || Status::read(run_dir).firewalls.counters.contains_key(vm);
+    if !directory.map_or_else(is_known, |directory| directory.firewalls.policies.contains_key(vm)) {
+        return Ok(());
+    }
+    Gap::of(unit).map_or(Ok(()), |gap| Err(NotReady::Gap(gap)))?;
+    let is_installed = |status: &Status, tap: &str| {
+        status.updated_at >= began && status.firewalls.error.is_none() && is_filtered(status, tap)
+    };
+    if wait(run_dir, |status| taps.names().iter().all(|tap| is_installed(status, tap))) {
+        return Ok(());
+    }
+    Err(NotReady::Firewall(Status::read(run_dir).firewall_error(boot_time::now()).unwrap_or(TIMED_OUT).to_owned()))
+}
+
+fn is_filtered(status: &Status, tap: &str) -> bool {
+    link::index(tap).is_some_and(|index| status.filtered_taps.contains(&index))
+}
+
+fn await_networks(
+    run_dir: &RunDir,
+    taps: &Taps,
+    is_ready: impl Fn(&Status, &NetworkName, &str) -> bool,
+) -> Result<(), NotReady> {
+    for tap in taps.names() {
+        let Some(network) = network_of(taps, tap) else { continue };
+        if !wait(run_dir, |status| status.has_network(&network) && is_ready(status, &network, tap)) {
+            let cause = Status::read(run_dir).network(&network).and_then(Result::err);
+            return Err(NotReady::Network { network, cause: cause.unwrap_or_else(|| TIMED_OUT.to_owned()) });
+        }
+    }
+    Ok(())
+}
+
+/// Returns false after the timeout.
+fn wait(run_dir: &RunDir, is_ready: impl Fn(&Status) -> bool) -> bool {
+    let began = Instant::now();
+    while !is_ready(&Status::read(run_dir)) {
+        if began.elapsed() >= TIMEOUT {
+            return false;
+        }
+        std::thread::sleep(MIN_POLL_INTERVAL.max(began.elapsed() / 2));
+    }
+    true
+}

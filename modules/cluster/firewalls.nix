@@ -1,0 +1,164 @@
+# Checks the VMs' firewalls, and renders them for the manifest.
+{ config, lib, ... }:
+let
+  inherit (lib)
+    mkOption
+    optional
+    optionals
+    types
+    ;
+  cfg = config.services.blixard;
+  vms = lib.defaultTo { } cfg.vms;
+
+  isDenied = vm: direction: cfg.defaultDeny.${direction} && !vm.firewall.exempt;
+  filtersInbound = vm: vm.firewall.allow != null || isDenied vm "inbound";
+  hasFirewall = vm: filtersInbound vm || vm.firewall.allowOutbound != null || isDenied vm "outbound";
+  inboundRules = vm: lib.defaultTo [ ] vm.firewall.allow;
+  namesIn =
+    rules:
+    lib.unique (
+      lib.filter (peer: builtins.match "@(any|hosts|internet)|.*[.:].*" peer == null) (
+        lib.concatMap (rule: rule.from or rule.to) rules
+      )
+    );
+  hasAddress =
+    vm:
+    vm.addresses != [ ]
+    || lib.any (text: builtins.match "[^/]*|[^:]*/32|.*/128" text != null) vm.firewall.addresses;
+  # The host examines prebuilt runners itself.
+  interfacesOf =
+    vm:
+    if vm.config != null then vm.evaluated.config.microvm.interfaces else vm.image.interfaces or [ ];
+
+  refusalsOf =
+    vm:
+    let
+      named = lib.partition (name: vms ? ${name}) (
+        namesIn (inboundRules vm ++ lib.defaultTo [ ] vm.firewall.allowOutbound)
+      );
+    in
+    map (name: ''
+      no VM is named "${name}".
+      Use the name of a declared VM, an address, a prefix, "@hosts", "@internet" or "@any".
+    '') named.wrong
+    ++ map (name: ''
+      the address of ${name} is not known.
+      Give it a private network or addresses from the cluster, or set vms.${name}.firewall.addresses.
+    '') (lib.filter (name: !hasAddress vms.${name}) named.right)
+    ++
+      map
+        (interface: ''
+          the host cannot filter the interface "${interface.id}" of type "${interface.type}".
+          Use the type "tap" or a private network. To run the VM unfiltered, remove its rules and set firewall.exempt.
+        '')
+        (
+          lib.filter (
+            interface:
+            !lib.elem (interface.type or "tap") [
+              "bridge"
+              "tap"
+            ]
+          ) (interfacesOf vm)
+        );
+
+  opens =
+    published: rule:
+    let
+      contains =
+        ports:
+        let
+          ends = map lib.toIntBase10 (lib.splitString "-" (toString ports));
+        in
+        lib.head ends <= published.guestPort && published.guestPort <= lib.last ends;
+    in
+    rule.tcp == null && rule.udp == null && rule.icmp == null
+    || lib.any contains (lib.defaultTo [ ] rule.${published.protocol});
+  canForge = vm: !hasFirewall vm && lib.length (interfacesOf vm) > lib.length vm.network;
+  warningsOf =
+    vm:
+    let
+      lans = lib.subtractLists vm.network (
+        lib.concatMap (name: vms.${name}.addresses or [ ]) (namesIn (inboundRules vm))
+      );
+      openLans = lib.filter (lan: !cfg.networks.${lan}.antiSpoofing) (
+        lib.intersectLists lans vm.addresses
+      );
+      hasUnknownAddress = vm.stated.runners || lib.length (interfacesOf vm) > lib.length vm.addresses;
+    in
+    optional (hasUnknownAddress && vm.firewall.addresses == [ ] && vm.router != true)
+      "the VM's address on the LAN is not known, so it can send from any that the cluster does not know either. Set firewall.addresses."
+    ++
+      optional (openLans != [ ] && lib.any canForge (lib.attrValues vms))
+        "a VM without a firewall can send from the addresses of the VMs that these rules name. Set networks.${lib.head openLans}.antiSpoofing."
+    ++ optionals (filtersInbound vm) (
+      map (
+        published:
+        "no rule allows ${published.protocol} port ${toString published.guestPort}, which the VM publishes. Add it to firewall.allow."
+      ) (lib.filter (published: !lib.any (opens published) (inboundRules vm)) vm.service.publish)
+    );
+  collect =
+    textsOf:
+    lib.concatLists (
+      lib.mapAttrsToList (
+        name: vm: map (text: "services.blixard.vms.${name}.firewall: ${text}") (textsOf vm)
+      ) (lib.filterAttrs (_: hasFirewall) vms)
+    );
+
+  renderRules = lib.mapNullable (
+    map (
+      rule:
+      removeAttrs rule [
+        "from"
+        "to"
+      ]
+      // {
+        peers = rule.from or rule.to;
+      }
+    )
+  );
+  render = vm: {
+    inherit (vm.firewall) addresses exempt;
+    inbound = renderRules vm.firewall.allow;
+    outbound = renderRules vm.firewall.allowOutbound;
+  };
+  isStated = own: own.inbound != null || own.outbound != null || own.addresses != [ ] || own.exempt;
+
+  defaultDeny =
+    direction: option:
+    mkOption {
+      type = types.bool;
+      default = false;
+      description = ''
+        Whether hosts drop the ${direction} connections of VMs without {option}`services.blixard.vms.<name>.firewall.${option}`,
+        including VMs from {command}`blixard vm create`. Like {option}`services.blixard.vms`, it is part of the manifest.
+      '';
+    };
+in
+{
+  options.services.blixard = {
+    defaultDeny = {
+      inbound = defaultDeny "inbound" "allow";
+      outbound = defaultDeny "outbound" "allowOutbound";
+    };
+    rendered.firewalls = mkOption {
+      type = types.attrsOf types.attrs;
+      internal = true;
+      readOnly = true;
+      default =
+        if cfg.vms == null then
+          cfg.manifestFile.firewalls or { }
+        else
+          lib.filterAttrs (_: value: value != { }) {
+            firewalls = lib.filterAttrs (_: isStated) (lib.mapAttrs (_: render) vms);
+            defaultDeny = lib.filterAttrs (_: lib.id) cfg.defaultDeny;
+          };
+      description = "The manifest's attributes about firewalls.";
+    };
+  };
+
+  config.assertions = map (message: {
+    assertion = false;
+    inherit message;
+  }) (collect refusalsOf);
+  config.warnings = collect warningsOf;
+}
