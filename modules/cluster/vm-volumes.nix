@@ -44,8 +44,8 @@ in
         type = types.ints.between 1 65535;
         default = 300;
         description = ''
-          Time in seconds after which an unreachable standby host is replaced by another host, which needs a full copy.
-          If this is shorter than a reboot, every reboot of the standby causes such a copy.
+          Time in seconds after which a standby that is unreachable or could not run the VM is replaced by another host,
+          which needs a full copy. If this is shorter than a reboot, every reboot of the standby causes such a copy.
         '';
       };
     };

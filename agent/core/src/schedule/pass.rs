@@ -115,7 +115,7 @@ impl Pass {
 
     /// Returns whether the pass has postponed a move that may be allowed later, although the state has not changed.
     pub fn has_postponed_move(&self) -> bool {
-        self.sweep.is_waiting
+        self.sweep.is_waiting || self.sweep.unfit_standbys.is_waiting()
     }
 
     /// Returns the next decisions, examining about `budget` instances and nodes. Returns nothing while absent members
@@ -134,6 +134,7 @@ impl Pass {
             }
         }
         self.sweep.late_hosts.update(state, self.clock);
+        self.sweep.unfit_standbys.prune(state);
         let last_stage = if self.sweep.is_needed(state) { Stage::Sweep { has_begun: false } } else { Stage::Done };
         if let Stage::Unsettled(cursor) = &self.stage {
             if *cursor == Cursor::Rollouts(None) {

@@ -13,3 +13,4 @@ pub(super) mod standbys;
 pub(super) mod start_order;
 pub(super) mod strategy;
 pub(super) mod unfit;
+pub(crate) mod unfit_standbys;

@@ -16,7 +16,7 @@ use crate::command::{Command, Downtime, InstancePhase};
 use crate::migration::BlockedReason;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{anchors, desired_instances};
-use crate::schedule::placement::{standbys, start_order};
+use crate::schedule::placement::{standbys, start_order, unfit_standbys};
 use crate::schedule::{Clock, stop_for};
 use crate::state::{Instance, Placement, State};
 use crate::types::{InstanceId, NodeId, VmName};
@@ -188,7 +188,7 @@ fn check_stop(
 fn awaits_copy(search: &mut Search<'_>, id: &InstanceId, placement: &Placement) -> bool {
     let state = search.state;
     if state.standby(id).is_some() || placement.request.disk_mib == 0 {
-        return search.fits_on_standby(id);
+        return search.fits_on_standby(id) || unfit_standbys::replacement(search, id).is_some();
     }
     let spec = state.desired_spec(id).filter(|spec| standbys::moves_for_drain(state, id, spec));
     spec.is_some_and(|spec| search.standby_candidate(id, &spec, placement.node).is_some())

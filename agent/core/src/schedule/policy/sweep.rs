@@ -1,4 +1,5 @@
-//! The sweep over running instances, which enforces rules that were added or broken later, fails back, and rebalances.
+//! The sweep over running instances, which enforces rules that were added or broken later, replaces unfit standbys,
+//! fails back, and rebalances.
 //!
 //! It is the last stage of a pass and the least urgent, so the next pass may interrupt it and then continues it. Moves
 //! that no required rule demands happen one at a time, and only in a cluster that is otherwise quiet.
@@ -13,6 +14,7 @@ use crate::schedule::maintenance::budget::{Budget, Readiness, readiness};
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{Neighbours, Role, Tenancy};
 use crate::schedule::placement::start_order;
+use crate::schedule::placement::unfit_standbys::UnfitStandbys;
 use crate::schedule::{Clock, stop_for};
 use crate::state::{Placement, State};
 use crate::types::InstanceId;
@@ -33,6 +35,7 @@ pub(crate) struct Sweep {
     pub is_waiting: bool,
     pub is_finished: bool,
     pub late_hosts: LateHosts,
+    pub unfit_standbys: UnfitStandbys,
 }
 
 /// A move is wanted, but not yet.
@@ -40,7 +43,7 @@ struct Postponed;
 
 impl Sweep {
     pub fn is_needed(&self, state: &State) -> bool {
-        state.next_enforced_vm(None).is_some() || self.covers_all_vms(state)
+        state.next_enforced_vm(None).is_some() || state.next_with_standby(None).is_some() || self.covers_all_vms(state)
     }
 
     fn covers_all_vms(&self, state: &State) -> bool {
@@ -50,7 +53,13 @@ impl Sweep {
     /// Returns the sweep of the next pass.
     pub fn continued(&self) -> Self {
         let after = self.after.clone().filter(|_| !self.is_finished);
-        Self { is_stale: after.is_some(), after, late_hosts: self.late_hosts, ..Self::default() }
+        Self {
+            is_stale: after.is_some(),
+            after,
+            late_hosts: self.late_hosts,
+            unfit_standbys: self.unfit_standbys.clone(),
+            ..Self::default()
+        }
     }
 
     /// Examines instances until one needs a decision, or the budget is used up.
@@ -58,7 +67,15 @@ impl Sweep {
         let is_quiet = is_quiet(search.state);
         while search.examined < budget {
             search.examined += 1;
-            self.after = self.next(search.state).cloned();
+            self.after = self
+                .next(search.state)
+                .into_iter()
+                .chain(search.state.next_with_standby(self.after.as_ref()))
+                .min()
+                .cloned();
+            if let Some(decision) = self.after.as_ref().and_then(|id| self.unfit_standbys.decide(search, id, clock)) {
+                return Some(decision);
+            }
             match self.after.as_ref().map(|id| decide(search, id, is_quiet, self.late_hosts, clock)) {
                 Some(Ok(None)) => {}
                 Some(Ok(decision)) => return decision,

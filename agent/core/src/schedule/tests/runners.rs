@@ -73,6 +73,7 @@ fn no_instance_is_stopped_for_a_standby_whose_disk_is_full() {
     let working = fixture.state.nodes()[&NodeId(2)].info.clone().unwrap();
     fixture.propose(register(2, NodeInfo { is_disk_full: true, ..working.clone() }));
     assert_eq!(outages(&fixture, 1), ["db has no other eligible host (node2: its disk is full)"]);
+    fixture.set_node(3, Availability::Cordoned);
     assert_eq!(fixture.drain_outcomes(1, DrainedVolumes::Stay), [(id(DB), DrainOutcome::DownWithVolumes)]);
     fixture.set_node(1, Availability::Draining);
     fixture.settle();

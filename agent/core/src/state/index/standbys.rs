@@ -56,6 +56,12 @@ impl State {
         primaries.on(node).chain(reserved.on(node)).chain(previous.on(node))
     }
 
+    /// Returns the first instance with a standby after the cursor `after`.
+    pub fn next_with_standby(&self, after: Option<&InstanceId>) -> Option<&InstanceId> {
+        let rest = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.index.standbys.reserved.holders.range(rest).next().map(|(id, _)| id)
+    }
+
     /// Returns the instances whose standby may need a decision, starting after the cursor `after`.
     pub fn unsettled_standbys(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
         self.index.standbys.unsettled.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))

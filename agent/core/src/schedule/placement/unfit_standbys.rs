@@ -1,0 +1,87 @@
+//! Replaces a standby that has its copy but could not run its instance: after its timeout, or once the primary must leave.
+//!
+//! The old copy stays in sync until the new one is. A reboot of the standby is never a reason.
+
+use std::collections::BTreeMap;
+
+use super::host_selection::Search;
+use super::unfit::{Request, UnfitReason};
+use crate::command::{Command, Downtime};
+use crate::replication::StandbyDecision;
+use crate::schedule::Clock;
+use crate::state::State;
+use crate::types::{Availability, InstanceId, NodeId, Timestamp};
+
+/// How long a host that has booted may lack its networks, mounts and runners.
+const BOOT_MS: u64 = 60 * 1000;
+
+/// Since when the leader has seen each standby unfit. A new leader starts the timeouts again.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct UnfitStandbys(BTreeMap<InstanceId, (NodeId, Timestamp)>);
+
+impl UnfitStandbys {
+    /// Forgets the standbys that have been replaced or dropped.
+    pub fn prune(&mut self, state: &State) {
+        self.0.retain(|id, (node, _)| state.standby(id).is_some_and(|standby| standby.node == *node));
+    }
+
+    pub fn is_waiting(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    pub fn decide(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+        let state = search.state;
+        let node = state.standby(id)?.node;
+        if !is_unfit(search, id) {
+            self.0.remove(id);
+            return None;
+        }
+        let (_, since) = *self.0.entry(id.clone()).or_insert((node, clock.now));
+        let member = &state.nodes()[&node];
+        let is_booting = member.availability == Availability::Active
+            && member.booted_at.is_some_and(|at| clock.elapsed_ms(at) < BOOT_MS);
+        let must_leave = state.is_evacuating(state.volumes_on(id)?) && state.is_desired(id);
+        let is_overdue = clock.least_elapsed_ms(since) >= state.next_spec(id)?.volumes.standby_timeout_ms();
+        if is_booting || !(must_leave || is_overdue) {
+            return None;
+        }
+        search.reserve_for_moves();
+        Some(Command::DecideStandby {
+            instance: id.clone(),
+            decision: StandbyDecision::Assign(replacement(search, id)?),
+        })
+    }
+}
+
+/// Returns the node that would replace an instance's standby, if that is unfit.
+pub(crate) fn replacement(search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
+    let state = search.state;
+    let standby = state.standby(id).filter(|_| is_unfit(search, id))?;
+    let primary = state.volumes_on(id).filter(|primary| state.is_alive(*primary))?;
+    let is_busy =
+        standby.handover.is_some() || state.is_migrating(id) || state.instances()[id].incoming_copy().is_some();
+    if is_busy || !(standby.copy.is_behind() || state.keeps_replaced_standby(id)) {
+        return None;
+    }
+    let spec = state.declaring_vm(id)?.spec;
+    let node = search.standby_candidate(id, &spec, primary)?;
+    // A candidate may lack the runner too.
+    search.fits_without_rules(id, node, &Request::of(state, id, &state.next_spec(id)?)).then_some(node)
+}
+
+/// Unreachable and faulty standbys have their own rules, in [`super::standbys`].
+fn is_unfit(search: &Search<'_>, id: &InstanceId) -> bool {
+    let state = search.state;
+    let Some((standby, spec)) = state.standby(id).zip(state.next_spec(id)) else { return false };
+    let is_up = state.is_alive(standby.node)
+        && state.rolling_reboot().is_none_or(|reboots| reboots.current != Some(standby.node))
+        && *state.accepted_downtime(Some(standby.node)) != Downtime::All;
+    let mut lasting = |reason| match reason {
+        UnfitReason::Rebooting | UnfitReason::NotArmed | UnfitReason::NotRegistered | UnfitReason::Leaving => Ok(()),
+        reason => Err(reason),
+    };
+    let request = Request::of(state, id, &spec);
+    is_up
+        && spec.volumes.is_replicated()
+        && search.capacity.check_instance(state, id, standby.node, &request, &mut lasting).is_err()
+}
