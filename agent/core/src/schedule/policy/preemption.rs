@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use crate::schedule::maintenance::budget::Budget;
 use crate::schedule::placement::capacity::Room;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::neighbours::{Role, anchors};
+use crate::schedule::placement::neighbours::{Role, anchors, dependents};
 use crate::schedule::placement::unfit::Request;
 use crate::state::{Placement, State};
 use crate::types::{InstanceId, NodeId, Priority, Resources};
@@ -80,9 +80,26 @@ pub(crate) fn select<'a>(
 struct Victim<'a> {
     id: &'a InstanceId,
     placement: &'a Placement,
+    /// See [`affected_priority`].
     priority: Priority,
     /// Whether no other node could run it.
     stays_down: bool,
+}
+
+/// Returns the highest priority among an instance and those on its node that would have to follow it.
+fn affected_priority(state: &State, id: &InstanceId, node: NodeId) -> Priority {
+    let mut highest = state.placed_priority(id);
+    let mut seen = BTreeSet::from([&id.vm]);
+    let mut pending = dependents(state, &id.vm);
+    while let Some(vm) = pending.pop() {
+        if seen.insert(vm)
+            && let Some(follower) = state.placed_on(node).find(|other| other.vm == *vm)
+        {
+            highest = highest.max(state.placed_priority(follower));
+            pending.extend(dependents(state, vm));
+        }
+    }
+    highest
 }
 
 /// A node that would have enough capacity without its possible victims.
@@ -107,7 +124,12 @@ impl<'a> Shortage<'a> {
                     room = room.released(placement.reserved);
                 }
                 placement if !placement.stopping && is_victim(id) => {
-                    candidates.push(Victim { id, placement, priority: state.placed_priority(id), stays_down: true });
+                    candidates.push(Victim {
+                        id,
+                        placement,
+                        priority: affected_priority(state, id, room.node),
+                        stays_down: true,
+                    });
                 }
                 _ => {}
             }

@@ -39,6 +39,18 @@ fn preemption_is_off_by_default_and_stops_the_fewest_instances_of_the_lowest_pri
 }
 
 #[test]
+fn preemption_spares_what_a_more_important_vm_must_be_with() {
+    let shop = ruled(of("shop", 1, 2, 1000).1, json!({ "affinity": ["cache"] }));
+    let running = [of("cache", 1, 1, 100), of("wiki", 1, 1, 500), ("shop", shop)];
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare(&running);
+    fixture.converge();
+    fixture.declare_with(json!({ "preemption": true }), &[&running[..], &[of("batch", 1, 1, 600)]].concat());
+    fixture.settle();
+    assert_eq!(stopping(&fixture), ["wiki-0"]);
+}
+
+#[test]
 fn a_victim_that_stops_first_does_not_take_the_room_back() {
     let low = [of("a", 1, 2, 100), of("b", 1, 2, 100)];
     let mut fixture = Fixture::of_nodes(1);
