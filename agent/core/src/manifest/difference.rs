@@ -133,10 +133,10 @@ impl fmt::Display for Difference {
             }
             Self::Firewall(vm, both) => write!(f, "change the firewall of {vm}: {}", both[0].describe_change(&both[1])),
             Self::DefaultDeny(direction, is_denied) => {
-                let verb = if *is_denied { "closes" } else { "opens" };
+                let effect = if *is_denied { "closes" } else { "opens" };
                 write!(
                     f,
-                    "change defaultDeny: {verb} all {direction} traffic of VMs without {direction} rules, unless they are exempt"
+                    "change defaultDeny: {effect} all {direction} traffic of VMs without {direction} rules, unless they are exempt"
                 )
             }
             Self::KeyAdded(node) => write!(f, "add the key of {node}"),

@@ -6,7 +6,7 @@ use blixard_host::net::antispoof::{Attempt, Forgery};
 use blixard_host::net::exchange::{NOT_RUNNING, ServiceFault, Status};
 use blixard_host::net::private::{is_forwarding_off, route_within};
 use blixard_host::net::tap::NO_BRIDGE;
-use blixard_host::net::vm_firewall::Gap;
+use blixard_host::net::vm_firewall::Unenforceable;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::boot_time;
@@ -59,7 +59,7 @@ pub fn of_firewalls(host: &NodeName, status: &Status, error: Option<String>) -> 
     });
     let gaps = status.firewalls.gaps.iter().map(|(id, gap)| {
         let message = format!("the firewall of {id} cannot be enforced: {gap}");
-        Problem::new(code, Subject::Instance(&id.to_string()), message, Gap::HINT.to_owned())
+        Problem::new(code, Subject::Instance(&id.to_string()), message, Unenforceable::HINT.to_owned())
     });
     of_host.into_iter().chain(gaps).collect()
 }

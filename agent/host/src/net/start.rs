@@ -10,7 +10,7 @@ use super::exchange::{self, Status};
 use super::link;
 use super::private::network_of;
 use super::tap::Taps;
-use super::vm_firewall::Gap;
+use super::vm_firewall::Unenforceable;
 use crate::run_dir::RunDir;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,8 +24,8 @@ pub enum NotReady {
     Network { network: NetworkName, cause: String },
     #[error("its firewall is not installed: {0}\nhint: see `journalctl -u blixard-taps`")]
     Firewall(String),
-    #[error("its firewall cannot be enforced: {0}\nhint: {hint}", hint = Gap::HINT)]
-    Gap(Gap),
+    #[error("its firewall cannot be enforced: {0}\nhint: {hint}", hint = Unenforceable::HINT)]
+    Unenforceable(Unenforceable),
 }
 
 /// Waits for the bridges, before the taps are created.
@@ -51,7 +51,7 @@ pub fn await_rules(run_dir: &RunDir, unit: &VmUnit, taps: &Taps, began: BootTime
     if !directory.map_or_else(is_known, |directory| directory.firewalls.policies.contains_key(vm)) {
         return Ok(());
     }
-    Gap::of(unit).map_or(Ok(()), |gap| Err(NotReady::Gap(gap)))?;
+    Unenforceable::of(unit).map_or(Ok(()), |why| Err(NotReady::Unenforceable(why)))?;
     let is_installed = |status: &Status, tap: &str| {
         status.updated_at >= began && status.firewalls.error.is_none() && is_filtered(status, tap)
     };

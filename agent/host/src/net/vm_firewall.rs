@@ -27,7 +27,7 @@ use crate::runner::Runner;
 pub struct FirewallStatus {
     /// Why the rules of the directory are not installed.
     pub error: Option<String>,
-    pub gaps: BTreeMap<InstanceId, Gap>,
+    pub gaps: BTreeMap<InstanceId, Unenforceable>,
     pub counters: BTreeMap<VmName, Vec<Counter>>,
     /// [`Policy::version`] of each VM.
     pub versions: BTreeMap<VmName, Hash>,
@@ -43,14 +43,14 @@ impl FirewallStatus {
 
 /// Why rules on its taps cannot confine a guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum Gap {
+pub enum Unenforceable {
     #[error("its runner has user networking, a macvtap, or another interface that is not a tap of the host")]
     NotATap,
     #[error("its runner does not state the guest's MAC address")]
     UnknownMac,
 }
 
-impl Gap {
+impl Unenforceable {
     pub const HINT: &str = "give the VM only taps with MAC addresses, or declare it with firewall.exempt and no rules";
 
     pub fn of(unit: &VmUnit) -> Option<Self> {
@@ -124,7 +124,7 @@ impl Firewalls {
             (vm.clone(), own.collect())
         });
         let filtered = units.iter().filter(|unit| directory.policies.contains_key(&unit.instance.vm));
-        let gaps = filtered.filter_map(|unit| Some((unit.instance.clone(), Gap::of(unit)?)));
+        let gaps = filtered.filter_map(|unit| Some((unit.instance.clone(), Unenforceable::of(unit)?)));
         FirewallStatus {
             error: None,
             gaps: gaps.collect(),

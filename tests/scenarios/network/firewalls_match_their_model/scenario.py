@@ -133,6 +133,11 @@ with subtest("packets and `vm reach` agree with the model, directly, through NAT
             code, text = beta.execute("blixard vm reach {} {} {}/{} 2>&1".format(*probe))
             assert (code, text.split(":")[0]) == ((0, "allowed") if probe in expected else (1, "denied")), (probe, text)
 
+with subtest("a host's own multicast on a tap is not reported as the guest's forgery"):
+    enforce({"web": {"inbound": []}})
+    guests["web"].host.wait_until_succeeds("echo | socat -u - 'UDP6-SENDTO:[ff02::1%vm-web]:9'")
+    assert "fe80" not in guests["web"].host.succeed("nft list set netdev blixard seen-foreign6")
+
 
 def attempts(sender, receiver):
     """Returns frames that a rule for port 1 must pass, and frames that it must drop."""

@@ -27,8 +27,8 @@ impl Firewall {
     pub(in crate::manifest) fn describe_change(&self, after: &Self) -> String {
         let mut parts = Vec::new();
         for direction in Direction::ALL {
-            let list = |verb: &str, rules: &[Rule]| -> Vec<_> {
-                rules.iter().map(|rule| format!("{verb} {}", rule.describe(direction))).collect()
+            let list = |effect: &str, rules: &[Rule]| -> Vec<_> {
+                rules.iter().map(|rule| format!("{effect} {}", rule.describe(direction))).collect()
             };
             match (self.rules(direction), after.rules(direction)) {
                 (None, None) => {}

@@ -27,7 +27,7 @@ const SOURCE_6: Field = Field { packets: "", address: "ip6 saddr", version: 6 };
 /// All places in which a packet names its sender.
 const SENDERS: [Field; 4] = [CLAIMS[0], CLAIMS[2], SOURCE_4, SOURCE_6];
 /// Spares most packets the other rules, which would pass them too.
-const ORDINARY: &str = "chain ordinary {
+const FAST_PATH: &str = "chain fast-path {
     ether type != ip return
     iif . ip saddr != @own4 return
     meta l4proto tcp accept
@@ -50,6 +50,8 @@ const SERVERS: [(Forgery, Field); 3] = [
     (Forgery::DhcpReply, Field { packets: "udp sport 547 udp dport 546", ..SOURCE_6 }),
     (Forgery::RouterAdvertisement, Field { packets: "icmpv6 type nd-router-advert", ..SOURCE_6 }),
 ];
+/// Matches any packet with a link-layer header. The kernel loops the host's own multicast back into a tap without one.
+const FROM_GUEST: &str = "@ll,0,8 >= 0";
 /// The size of the IP and TCP headers.
 const TCP_OVERHEAD: u16 = 40;
 
@@ -118,7 +120,10 @@ fn sets(directory: &Directory, ports: &[Port<'_>], version: u8) -> String {
     let own = ports.iter().flat_map(|port| {
         let fixed =
             declared.iter().filter(|(ip, vm)| **vm == port.unit.instance.vm && !hosts.contains(ip)).map(|(ip, _)| *ip);
-        fixed.chain(port.unit.ips()).filter(is_own_version).map(|ip| format!("{} . {ip}", port.index))
+        // Linux uses an address on any of its interfaces, which only a firewall forbids.
+        let has_firewall = directory.firewalls.policies.contains_key(&port.unit.instance.vm);
+        let assigned = port.unit.ips().into_iter().filter(move |ip| !has_firewall || port.ips.contains(ip));
+        fixed.chain(assigned).filter(is_own_version).map(|ip| format!("{} . {ip}", port.index))
     });
     let mut text = nft::set(&format!("hosts{version}"), &kind, &hosts);
     text += &nft::set(&format!("reserved{version}"), &format!("{kind}; flags interval; auto-merge"), reserved);
@@ -135,7 +140,8 @@ fn sets(directory: &Directory, ports: &[Port<'_>], version: u8) -> String {
 /// Returns the rules that record the packets whose `field` meets `condition`, and may drop them. A full set ends its rule,
 /// so the drop has its own.
 fn catch(forgery: Forgery, Field { packets, address, version }: Field, condition: &str, policy: Policy) -> String {
-    let record = format!("{packets} {condition} update @{}{version} {{ iif . {address} }}\n", forgery.set());
+    let record =
+        format!("{packets} {condition} {FROM_GUEST} update @{}{version} {{ iif . {address} }}\n", forgery.set());
     if policy == Policy::Drop { format!("{record}{packets} {condition} drop\n") } else { record }
 }
 
@@ -156,7 +162,7 @@ fn shared_chains() -> String {
     for (number, field) in SENDERS.into_iter().enumerate() {
         _ = writeln!(text, "chain foreign{number} {{\n{}}}", catch(Forgery::ForeignAddress, field, "", Policy::Drop));
     }
-    text + ORDINARY + EVASIVE
+    text + FAST_PATH + EVASIVE
 }
 
 /// Returns the ranges at the time of the VM's placement. A later range must not disconnect a running guest.
@@ -167,7 +173,7 @@ fn guarded<'a>(port: &Port<'a>) -> &'a [AddressRange] {
 fn of_lan(directory: &Directory, port: &Port<'_>) -> String {
     let firewall = directory.firewalls.policies.get(&port.unit.instance.vm);
     let macs = if firewall.is_some() { port.possible_macs() } else { port.mac.iter().cloned().collect() };
-    let mut text = nft::braced(&macs).map(|own| format!("ether saddr {own} jump ordinary\n")).unwrap_or_default();
+    let mut text = nft::braced(&macs).map(|own| format!("ether saddr {own} jump fast-path\n")).unwrap_or_default();
     text += "jump host-claims\n";
     text.extend(port.mac.iter().map(|mac| format!("ether saddr != {mac} drop\n")));
     for AddressRange { first, last, .. } in guarded(port) {
