@@ -24,15 +24,21 @@ PACKAGES = """
     conntrack haproxy wrk
 """.split()
 # QEMU is that of the backports, as new as on NixOS. SUITE's own is the oldest that can migrate guests and replicate volumes.
+# Its earliest version is used, because QEMU 11.1 cannot load the virtio devices of late ones.
 # The guests have the kernel of the previous release, which needs less memory.
 KERNEL_SUITE = "bookworm"
 SOURCES = [f"deb http://deb.debian.org/debian {suite} main" for suite in (SUITE, f"{SUITE}-backports", KERNEL_SUITE)]
+SOURCES.append(f"deb http://deb.debian.org/debian-security {SUITE}-security main")
 PINS = f"""Package: src:qemu src:seabios
 Pin: release n={SUITE}-backports
 Pin-Priority: 990
 
 Package: *
 Pin: release n={KERNEL_SUITE}
+Pin-Priority: -1
+
+Package: *
+Pin: release n={SUITE}-security
 Pin-Priority: -1
 """
 
@@ -130,7 +136,8 @@ UEFI_FIRMWARE = "usr/share/OVMF"
 DOWNLOAD = f"""
     cd "$1/opt"; export APT_CONFIG=$MMDEBSTRAP_APT_CONFIG
     apt-get -q download "$(apt-cache depends linux-image-amd64/{KERNEL_SUITE} | sed -n 's/^ *Depends: *//p' | head -n1)/{KERNEL_SUITE}"
-    apt-get -q download qemu-system-x86/{SUITE} qemu-system-data/{SUITE}
+    oldest=$(apt-cache madison qemu-system-x86 | grep -o '1:10[.][^ ]*' | sort -V | head -n1)
+    apt-get -q download qemu-system-x86="$oldest" qemu-system-data="$oldest"
 """
 
 

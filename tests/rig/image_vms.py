@@ -4,15 +4,20 @@ import base64
 import json
 import re
 import shlex
+import socket
 import struct
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from host import Host
 from install import RENDERED
 from machine import BaseMachine
+from store import add_changed_runner
 
 SOURCE = "/nix/store/00000000000000000000000000000000-source"
+# Edits of a runner for QEMU 10. The hosts' own is version 11.
+OLD_QEMU = "s|/usr/bin/qemu|$(echo /nix/store/*-oldest)/bin/qemu|"
 ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;=?]*[A-Za-z]")
 SHELL_TIMEOUT = 600
 
@@ -39,6 +44,22 @@ def image_manifest(hosts: Sequence[BaseMachine], sources: Mapping[str, str]) -> 
     if any("backend" in vm.get("addresses", []) for vm in vms.values()):
         carried |= {"privateNetworks": rendered["privateNetworks"], "services": rendered["services"]}
     return carried | {"vms": vms, "networks": rendered["networks"]}
+
+
+def edited(hosts: Sequence[BaseMachine], manifest: dict[str, Any], edits: str, **fields: object) -> dict[str, Any]:
+    """Returns a manifest whose VMs have these fields, and whose runners' scripts have passed through sed."""
+    vms = {}
+    for name, vm in manifest["vms"].items():
+        (runner,) = {add_changed_runner(host, vm["runners"][0], f'sed -i "{edits}" bin/microvm-run') for host in hosts}
+        vms[name] = vm | {"runners": [runner]} | fields
+    return manifest | {"vms": vms}
+
+
+def qemu_version(host: Host, instance: str) -> int:
+    """Returns the major version in the greeting of a running QEMU."""
+    with socket.socket(socket.AF_UNIX) as monitor:
+        monitor.connect(host.path(f"/var/lib/blixard/vms/{instance}/{instance}.sock"))
+        return int(json.loads(monitor.makefile().readline())["QMP"]["version"]["qemu"]["major"])
 
 
 def uefi_shell(host: BaseMachine, instance: str, *commands: str) -> str:

@@ -41,7 +41,9 @@ pub use reply::{CommandResponse, ManifestReply, Reply};
 pub use report::{InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 pub use request::{AuditAction, Request, TraceParent};
 pub use rollout::RolloutStep;
-pub use runners::{INVENTORY_SINCE, RunnerInventory, RunnerPresence, RunnersDigest};
+pub use runners::{
+    IMAGE_DIGESTS_SINCE, INVENTORY_SINCE, ImageDigest, ImageDigests, RunnerInventory, RunnerPresence, RunnersDigest,
+};
 pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
 pub use scheduling::{RULES_SINCE, RelocationReason, SchedulingDecision};
 pub use task::{MAX_TASK_COMMAND_BYTES, ScheduledRun, TaskOptions, TaskSpec};

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 
 use crate::driver::{Membership, MembershipChange, Peer, Status};
 use crate::manifest::MAX_SERVERS;
+use crate::schedule::awaited_copies;
 use crate::state::{Node, State};
 use crate::types::{NodeId, NodeRole, RaftId};
 
@@ -158,9 +159,9 @@ pub fn next_step(
     wanted.servers.iter().find(lacks_id).map(|node| MembershipStep::AddServer(*node))
 }
 
-/// Returns whether a node is being removed and no longer runs anything.
+/// Returns whether a node is being removed, no longer runs anything, and has no copy that must move first.
 fn is_emptied(state: &State, id: NodeId, node: &Node) -> bool {
-    node.leaving && state.is_empty(id)
+    node.leaving && state.is_empty(id) && awaited_copies(state, id).next().is_none()
 }
 
 fn is_reachable(status: &Status, own: RaftId, raft: RaftId) -> bool {
@@ -240,7 +241,9 @@ pub fn check_removal(
 /// Returns the nodes that are being removed, no longer run anything, and are not servers.
 pub fn removable_nodes<'a>(state: &'a State, servers: &'a Membership) -> impl Iterator<Item = NodeId> + 'a {
     let is_server = |raft: &RaftId| servers.voters.contains(raft) || servers.learners.contains(raft);
-    state.removable_nodes().filter(move |id| state.nodes()[id].raft.is_none_or(|raft| !is_server(&raft)))
+    state.removable_nodes().filter(move |id| {
+        is_emptied(state, *id, &state.nodes()[id]) && state.nodes()[id].raft.is_none_or(|raft| !is_server(&raft))
+    })
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
+use crate::format;
 use crate::manifest::MigrationPolicy;
 use crate::types::{Attempt, Generation, Level, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
 
@@ -45,6 +46,9 @@ pub struct Migrations {
     pub request: Option<Request>,
     pub current: Option<Migration>,
     pub last: Option<Outcome>,
+    /// Whether an attempt with a [`Migration::successor`] has failed, so that the next ones have none.
+    #[serde(default, with = "format::since_9")]
+    pub keeps_runner: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -71,6 +75,9 @@ pub struct Migration {
     pub phase: Phase,
     pub phase_since: Timestamp,
     pub started_at: Timestamp,
+    /// The equivalent runner that the target uses instead, and so the hypervisor on which the guest continues.
+    #[serde(default, with = "format::since_9")]
+    pub successor: Option<StorePath>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -53,6 +53,7 @@ pub use cluster::downtime::ACCEPTED_DOWNTIME_SINCE;
 pub use cluster::epoch::{Absence, BeginEpochError, EpochOrigin, InitialNode};
 pub use cluster::lease::{Arming, EpochPhase, FailoverState, Lease, ManualFailoverReason};
 pub use cluster::reboots::RollingReboot;
+pub use cluster::removal::GUARDED_REMOVAL_SINCE;
 pub use cluster::shutdown::{Shutdown, ShutdownPhase};
 pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
 pub use cluster::users::{CredentialHash, MAX_USERS};

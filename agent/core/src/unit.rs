@@ -337,8 +337,18 @@ pub struct Incoming {
     pub attempt: Attempt,
     /// The runner that the guest booted from. After a live update, it differs from the unit's.
     pub booted: StorePath,
+    /// See [`Migration::successor`](crate::migration::Migration::successor).
+    #[serde(default)]
+    pub successor: Option<StorePath>,
     /// Whether the hypervisor uses this host's standby copy of the volumes.
     pub has_copy: bool,
+}
+
+impl Incoming {
+    /// Returns the runner whose hypervisor receives the guest.
+    pub fn runner(&self) -> &StorePath {
+        self.successor.as_ref().unwrap_or(&self.booted)
+    }
 }
 
 /// An instance whose consecutive runs each exit soon after starting.

@@ -138,7 +138,8 @@ pub async fn run<U: Units>(
         forced_stops,
         relay: relay.clone(),
     };
-    tokio::join!(worker.run(), relay.run());
+    // A guest may be paused until its relay has the next order.
+    tokio::join!(biased; relay.run(), worker.run());
 }
 
 /// Stops all units on a host that was removed from the cluster.

@@ -362,7 +362,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     // Missing or failed volumes must leave the copy in sync.
     let mode = request_relay_permission(run_dir, installed)
         .map_err(|source| RefusedStart::CopyInSync { name: name(), source })?;
-    let booted = incoming.as_ref().map_or(&installed.unit.runner, |incoming| &incoming.booted);
+    let booted = incoming.as_ref().map_or(&installed.unit.runner, Incoming::runner);
     record_boot(run_dir, &installed.unit.instance, booted).map_err(file_error(&name()))?;
     // The guest may be paused before its first check. One that arrives brings its own record, or is from a
     // released agent.

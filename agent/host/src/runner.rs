@@ -5,6 +5,7 @@
 
 pub mod declared_volumes;
 mod extensions;
+mod image;
 pub mod live_update;
 mod metadata;
 pub mod script;

@@ -403,6 +403,19 @@ pub struct Instance {
     /// The networks of `addresses`.
     #[prost(message, repeated, tag = "34")]
     pub networks: ::prost::alloc::vec::Vec<Attachment>,
+    /// The declared runner, if a guest from a disk image still runs from a `runner` that is, or may be, equivalent.
+    #[prost(string, tag = "35")]
+    pub successor_runner: ::prost::alloc::string::String,
+    /// Set if that runner has another QEMU.
+    #[prost(message, optional, tag = "36")]
+    pub outdated_hypervisor: ::core::option::Option<OutdatedHypervisor>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutdatedHypervisor {
+    /// Whether a live migration can replace it. A restart always does.
+    #[prost(bool, tag = "1")]
+    pub can_migrate: bool,
 }
 /// The addresses of an instance or a host in one network.
 #[derive(serde::Serialize)]
@@ -1024,7 +1037,7 @@ pub struct VolumeJobSpec {
     pub instance: ::prost::alloc::string::String,
     /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update,
     /// verify-standby, delete-copy, restore-copy, reseed, forget, initialize, prune, record-damage, plan-restore,
-    /// plan-rollback, plan-reseed or plan-undo-update (a plan only lists what its operation would use).
+    /// plan-restore-copy, plan-rollback, plan-reseed or plan-undo-update (a plan only lists what its operation would use).
     #[prost(string, tag = "2")]
     pub operation: ::prost::alloc::string::String,
     /// The host's configured target: directory or restic. Empty selects the first of these that the host has. In a job,
@@ -1941,6 +1954,9 @@ pub struct InstanceRunner {
     /// Whether the host that asks has registered that it cannot fetch the runner.
     #[prost(bool, tag = "5")]
     pub is_unavailable: bool,
+    /// Whether only a running guest has the runner, and would start or migrate with an equivalent one.
+    #[prost(bool, tag = "6")]
+    pub has_successor: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestRunners {

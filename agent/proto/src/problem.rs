@@ -140,6 +140,7 @@ problem_codes! {
     WritesWaiting = "writes-waiting", Error;
     MoveStuck = "move-stuck", Error;
     MigrationStuck = "migration-stuck", Error;
+    HypervisorOutdated = "hypervisor-outdated", Notice;
     RunnerMissing = "runner-missing", Notice;
     BridgeMissing = "bridge-missing", Notice;
     SavedFilesTooLarge = "saved-files-too-large", Error;

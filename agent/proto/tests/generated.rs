@@ -5,7 +5,7 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 38] = [
+const SHOWN: [&str; 39] = [
     "AddressOutage",
     "Amount",
     "Attachment",
@@ -18,6 +18,7 @@ const SHOWN: [&str; 38] = [
     "Ineligibility",
     "Instance",
     "LastMigration",
+    "OutdatedHypervisor",
     "LogLine",
     "Loss",
     "MeasureReply",

@@ -1,5 +1,6 @@
 //! `blixard node`.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -121,10 +122,10 @@ Examples:
     ConfirmDead(ConfirmDeadArgs),
     /// Remove a host from the cluster and wait for completion
     ///
-    /// The host is drained first, as with `blixard node drain`. It then loses its vote, and its agent exits. Another
-    /// host can then join with the same name. The command is refused while the host has the volumes of a VM, even
-    /// replicated ones: move those VMs first, or abandon unreplicated volumes. Snapshots on the host can no longer be
-    /// used.
+    /// The host is drained first, as with `blixard node drain`, and its standby copies move to other hosts that have room.
+    /// It then loses its vote, and its agent exits. Another host can then join with the same name. The command is refused
+    /// while the host has the volumes of a VM, even replicated ones: move those VMs first, or abandon unreplicated volumes.
+    /// Snapshots on the host can no longer be used.
     #[command(after_long_help = "\
 Examples:
   blixard node remove delta
@@ -294,12 +295,22 @@ async fn remove(args: &RemoveArgs) -> CliResult {
     if !wait.waits() {
         return options.output.print_message(&format!("{name} is being removed"));
     }
+    // The first status may precede the removal.
+    let was_leaving = Cell::new(false);
     let progress = |status: &proto::StatusReply| {
         let Some(member) = status.nodes.iter().find(|member| member.id == node) else { return WaitState::Done };
-        WaitState::Pending(
-            remaining_workloads(member, status)
-                .unwrap_or_else(|| format!("{name} is empty and is leaving the cluster")),
-        )
+        if was_leaving.replace(member.leaving) && !member.leaving {
+            return WaitState::Failed(format!(
+                "the removal of {name} was cancelled: it has the only reachable copy of a VM's volumes\n\
+                 hint: see `blixard status`, and remove it again once that VM is protected"
+            ));
+        }
+        let copies: Vec<_> = drain::copies_on(name, status).map(|instance| instance.name.as_str()).collect();
+        WaitState::Pending(match remaining_workloads(member, status) {
+            Some(remaining) => remaining,
+            None if copies.is_empty() => format!("{name} is empty and is leaving the cluster"),
+            None => format!("{name} is still the standby of {}", copies.join(", ")),
+        })
     };
     watch(progress, client, options.path(), options.output, |_| format!("{name} is removed")).await
 }

@@ -390,3 +390,15 @@ async fn a_vm_returns_to_its_source_once_a_target_that_has_not_installed_its_cop
     cluster.take_over(ALPHA).await;
     cluster.until("vm ls", "db-0 running alpha").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_with_the_only_reachable_copy_is_not_called_empty() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.sync(ALPHA).await;
+    cluster.primary_order(ALPHA, CopyState::InSync).await;
+    cluster.stop(ALPHA).await;
+    cluster.wait_until_lost().await;
+    let expected =
+        ["beta has the only reachable copy of db-0", "beta runs no VMs, but has the only reachable copy of db-0"];
+    assert_says(&cluster.run("node drain beta").await, 0, &expected);
+}

@@ -1,13 +1,27 @@
 //! What a host reports about the runners in its Nix store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::format;
 use crate::types::{InstanceId, Level, StorePath};
 
 /// The feature level from which hosts register a [`RunnerInventory`].
 pub const INVENTORY_SINCE: Level = Level(8);
+
+/// The feature level from which an inventory has an [`ImageDigest`] for each runner of a disk image.
+pub const IMAGE_DIGESTS_SINCE: Level = Level(9);
+
+/// Identifies the two parts of the runner of a disk image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImageDigest {
+    /// Everything that a running guest can see. It is 0 for another kind of runner.
+    pub guest: u64,
+    pub hypervisor: u64,
+}
+
+pub type ImageDigests = BTreeMap<StorePath, ImageDigest>;
 
 /// Identifies the set of all declared runners.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -24,6 +38,9 @@ pub struct RunnerInventory {
     pub unavailable: BTreeSet<StorePath>,
     /// The guests that were updated live, and whose booted runner the host has failed to fetch.
     pub unavailable_booted: BTreeSet<InstanceId>,
+    /// The present runners of each instance that has the runner of a disk image among them.
+    #[serde(default, with = "format::since_9")]
+    pub images: ImageDigests,
 }
 
 impl RunnerInventory {

@@ -170,6 +170,7 @@ fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     if let Some(runners) = &host.runners {
         let count = runners.absent.len() + runners.unavailable.len() + runners.unavailable_booted.len();
         EXAMINED_RUNNERS.check("the runners that the host lacks", count)?;
+        EXAMINED_RUNNERS.check("the runners of disk images", runners.images.len())?;
     }
     let mut messages = host.port_faults.iter().chain(&host.no_fence);
     messages.try_for_each(|message| MESSAGE.check("an error message of the host", message.len()))

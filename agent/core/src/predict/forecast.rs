@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Reply, SchedulingDecision};
+use crate::command::{Command, Entry, ImageDigests, ManifestOrigin, NewNode, NodeInfo, Reply, SchedulingDecision};
 use crate::lease::is_frozen_without;
 use crate::manifest::Manifest;
 use crate::migration::{self, Mobility};
@@ -47,6 +47,8 @@ pub struct Forecast {
     affected: BTreeSet<NodeId>,
     /// What hosts have reported about each runner. Another host would find the same.
     mobility: BTreeMap<StorePath, Mobility>,
+    /// See [`Self::with_images`].
+    images: ImageDigests,
     history: History,
     work_left: usize,
 }
@@ -84,6 +86,7 @@ impl Forecast {
             state,
             index: applied,
             now,
+            images: ImageDigests::new(),
             history: History::default(),
             work_left: MAX_WORK,
         }
@@ -93,6 +96,12 @@ impl Forecast {
     #[must_use]
     pub fn with_work_limit(self, limit: usize) -> Self {
         Self { work_left: limit, ..self }
+    }
+
+    /// Tells the hosts what they will find in new runners of disk images. Any other is assumed to require a restart.
+    #[must_use]
+    pub fn with_images(self, images: ImageDigests) -> Self {
+        Self { images, ..self }
     }
 
     /// Starts from a new cluster of these hosts.
@@ -199,7 +208,20 @@ impl Forecast {
                 self.register(node, |_, info| info.capabilities.extend(unchecked.iter().cloned()));
             }
         }
+        self.compare_runners();
         Ok(unchecked)
+    }
+
+    /// Registers the digests of the new runners of disk images.
+    fn compare_runners(&mut self) {
+        for node in self.state.alive_nodes().collect::<Vec<_>>() {
+            let runners = self.state.placed_on(node).filter_map(|id| self.state.uncompared_runner(id));
+            let found: Vec<_> =
+                runners.map(|runner| (runner.clone(), self.images.get(&runner).copied().unwrap_or_default())).collect();
+            if !found.is_empty() {
+                self.register(node, |_, info| info.runners.get_or_insert_default().images.extend(found));
+            }
+        }
     }
 
     /// Runs the scheduler and the hosts until nothing is left to do. Unreachable hosts do not return.

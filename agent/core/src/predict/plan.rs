@@ -110,7 +110,7 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
             Some(parts) => VmDifference::list(&parts),
         };
         if !placement.matches_spec(&id, spec) {
-            let has_runner = spec.runners.get(usize::from(id.replica)) == Some(&placement.unit.runner);
+            let has_runner = placement.has_runner_of(spec);
             add(&id, if has_runner { PlannedAction::Update } else { PlannedAction::Restart }, differences());
         } else if state.rules(&id.vm) != spec.placement.as_deref() {
             add(&id, PlannedAction::Update, VmDifference::PlacementRules.to_string());
@@ -184,7 +184,11 @@ pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
     match plan(state, manifest) {
         Ok(planned) => {
             let settings = state.settings_diff(manifest);
-            settings.iter().map(ToString::to_string).chain(planned.iter().map(ToString::to_string)).collect()
+            let changes = planned.iter().map(|change| match (change.action, state.image_guest(&change.instance)) {
+                (PlannedAction::Restart, Some(_)) => format!("{change}; no restart if its guest sees no change"),
+                _ => change.to_string(),
+            });
+            settings.iter().map(ToString::to_string).chain(changes).collect()
         }
         Err(conflict) => vec![conflict.one_line()],
     }

@@ -49,11 +49,13 @@ pub(super) fn is_held(state: &State, id: &InstanceId, observed: &Observed) -> bo
 pub(super) fn receptions(node: NodeId, state: &State, observed: &Observed) -> Vec<UnitAction> {
     let reception = |id: &InstanceId| {
         let migration = state.migration(id).filter(|one| one.to == node && one.phase == Phase::Preparing)?;
-        let unit = VmUnit { generation: migration.generation, ..state.running_placement(id)?.unit.clone() };
+        let mut unit = VmUnit { generation: migration.generation, ..state.running_placement(id)?.unit.clone() };
         let has_lease = unit.failover == Failover::Manual || observed.armed == Some(migration.epoch);
         let attempt = migration.attempt;
         let has_copy = migration.copy.is_some();
-        let incoming = Incoming { attempt, booted: migration.booted.clone()?, has_copy };
+        let successor = migration.successor.clone();
+        unit.runner = successor.clone().unwrap_or(unit.runner);
+        let incoming = Incoming { attempt, booted: migration.booted.clone()?, successor, has_copy };
         let change = UnitChange::ReceiveVm(unit, migration.epoch, incoming);
         (has_lease && observed.holds.get(id) != Some(&attempt))
             .then_some(UnitAction { change, reason: Reason::MigratesHere })

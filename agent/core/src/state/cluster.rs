@@ -10,7 +10,7 @@ pub(super) mod lease;
 mod level;
 pub(super) mod nodes;
 pub(super) mod reboots;
-mod removal;
+pub(super) mod removal;
 mod roles;
 mod secret;
 pub(super) mod shutdown;

@@ -1,6 +1,7 @@
 //! Workload state: manifests, VMs, instances, placements, rollouts and tasks.
 
 pub(super) mod addresses;
+mod equivalent_runners;
 pub(super) mod fencing;
 pub(super) mod health;
 pub(super) mod instance;

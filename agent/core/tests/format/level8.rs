@@ -102,6 +102,7 @@ fn placement_samples() -> Vec<Entry> {
             absent: [runner("db")].into(),
             unavailable: [runner("mail")].into(),
             unavailable_booted: [instance.clone()].into(),
+            ..RunnerInventory::default()
         }));
     }
     let spec = VmSpec {

@@ -29,6 +29,7 @@ mod level7_values;
 mod level7_volumes;
 mod level8;
 mod level9;
+mod level9_images;
 #[cfg(feature = "next-level")]
 mod next_level;
 

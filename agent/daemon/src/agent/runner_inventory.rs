@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::{RunnerInventory, RunnersDigest};
-use blixard_core::types::{NodeName, StorePath};
+use blixard_core::command::{IMAGE_DIGESTS_SINCE, RunnerInventory, RunnersDigest};
+use blixard_core::types::{Level, NodeName, StorePath};
 use blixard_host::inventory::huge_page_pool_mib;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, GuestRunners, Units};
 use blixard_proto::api::{self as proto, Problem};
@@ -23,8 +23,10 @@ use crate::api::Service;
 use crate::config::Config;
 
 mod bridge;
+mod images;
 
 use bridge::MissingBridge;
+use images::Images;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while a runner is unavailable, so that an operator's copy is noticed soon, or while no server responds.
@@ -53,9 +55,11 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
     let mut api = api.client();
     let mut retries = Retries::default();
     let mut huge_pages = HugePages::default();
+    let mut images = Images::default();
     let mut fetching = JoinSet::new();
     loop {
         let Ok(digest) = handle.read(|state, _| state.runners_digest()) else { return };
+        let level = handle.registered_level();
         // Without a server, or with an older one, the roots and the inventory stay as they are.
         let reply = api.list_guest_runners(request.clone()).await.map(tonic::Response::into_inner);
         let mut is_settled = reply.as_ref().is_err_and(blixard_proto::compat::is_outdated_agent);
@@ -72,6 +76,9 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
             let is_current = listing.digest.is_none() || listing.digest.map(RunnersDigest) == digest;
             is_settled = is_current && (!fetching.is_empty() || missing.iter().all(|one| !one.is_unavailable));
             let mut inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
+            if let Some(inventory) = inventory.as_mut().filter(|_| level >= IMAGE_DIGESTS_SINCE) {
+                inventory.images = images.digests(&listing.runners, &absent).await;
+            }
             let mut problems = problems(host, &missing);
             if let Some(bridge) = MissingBridge::find(&config, &handle, units.as_ref(), &listing) {
                 is_settled &= !bridge.is_needed;
@@ -86,7 +93,7 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
         let earliest = Instant::now() + MIN_INTERVAL;
         tokio::select! {
             () = tokio::time::sleep(if is_settled { POLL_INTERVAL } else { FAST_POLL_INTERVAL }) => {}
-            () = other_runners(&handle, digest) => {}
+            () = other_runners(&handle, digest, level) => {}
             Some(tried) = fetching.join_next() => retries.record(tried.unwrap_or_default(), Instant::now()),
         }
         tokio::time::sleep_until(earliest.into()).await;
@@ -109,10 +116,11 @@ fn publish<T: PartialEq>(sender: &watch::Sender<T>, latest: T) {
     sender.send_if_modified(|known| std::mem::replace(known, latest) != *known);
 }
 
-/// Waits until the declared runners differ from `known`, or the node stops.
-async fn other_runners(handle: &Handle, known: Option<RunnersDigest>) {
+/// Waits until the declared runners differ from `known`, the feature level rises, or the node stops.
+async fn other_runners(handle: &Handle, known: Option<RunnersDigest>, level: Level) {
     let mut changes = handle.changes();
-    while handle.read(|state, _| state.runners_digest() == known).unwrap_or(false) {
+    while handle.read(|state, _| state.runners_digest() == known).unwrap_or(false) && handle.registered_level() == level
+    {
         if changes.changed().await.is_err() {
             return std::future::pending().await;
         }
@@ -159,6 +167,8 @@ enum Purpose {
     Takeover,
     /// Its guest has booted from it, and needs it for a live migration.
     Migration,
+    /// Only a migration that falls back to the old hypervisor would need it.
+    Fallback,
     None,
 }
 
@@ -167,7 +177,8 @@ fn missing<'a>(listing: &'a proto::ListGuestRunnersReply, absent: &'a AbsentRunn
         listing.runners.iter().filter(|one| one.is_unavailable).map(|one| one.runner.as_str()).collect();
     let current = listing.runners.iter().map(|one| {
         let purpose = if one.is_down { Purpose::Start } else { Purpose::Takeover };
-        (&one.instance, &one.runner, if one.is_wanted { purpose } else { Purpose::None })
+        let unwanted = if one.has_successor { Purpose::Fallback } else { Purpose::None };
+        (&one.instance, &one.runner, if one.is_wanted { purpose } else { unwanted })
     });
     let updated = listing.guests.iter().filter(|guest| guest.is_target && guest.booted != guest.current);
     let booted = updated.map(|guest| (&guest.instance, &guest.booted, Purpose::Migration));
@@ -212,7 +223,7 @@ fn problems(host: &NodeName, missing: &[Missing<'_>]) -> Vec<Problem> {
         };
         Some(Problem::new(ProblemCode::RunnerMissing, Subject::Instance(instance), message, hint))
     };
-    missing.iter().filter_map(problem).take(MAX_PROBLEMS).collect()
+    missing.iter().filter(|one| one.purpose != Purpose::Fallback).filter_map(problem).take(MAX_PROBLEMS).collect()
 }
 
 /// When each missing runner was last fetched, and the delay until its next fetch.
@@ -225,7 +236,7 @@ impl Retries {
         let runners: BTreeSet<_> = missing.iter().map(|one| one.runner).collect();
         self.0.retain(|runner, _| runners.contains(runner));
         // The scheduler avoids this host until an unavailable runner is present, so it is fetched without a purpose too.
-        let wanted = missing.iter().filter(|one| one.purpose != Purpose::None || one.is_unavailable);
+        let wanted = missing.iter().filter(|one| one.purpose < Purpose::Fallback || one.is_unavailable);
         let due = wanted.filter(|one| {
             self.0.get(one.runner).is_none_or(|(at, delay)| {
                 now.saturating_duration_since(*at)

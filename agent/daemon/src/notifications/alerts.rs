@@ -94,6 +94,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::QuorumLost
         | Code::StatusUnconfirmed
         | Code::NoRedundancy
+        | Code::HypervisorOutdated
         | Code::HostDead
         | Code::LivenessPaused
         | Code::SecretRotationReady

@@ -68,6 +68,7 @@ fn sentence(event: &proto::Event) -> String {
         "held" => format!("The manifest of {node} is pending"),
         "booted" => format!("{node} booted"),
         "address-assigned" => format!("{node} was assigned a floating address"),
+        "removal-cancelled" => format!("The removal of {node} was cancelled"),
         "address-released" => format!("{node} released a floating address"),
         "head" => "A manifest was applied".to_owned(),
         "frozen" => "Failover was frozen".to_owned(),

@@ -152,8 +152,8 @@ impl<'a> Holds<'a> {
 
     /// Ends a hold that is not the relay's. Returns whether it was the last, so that the guest was resumed.
     pub(crate) fn release(self, hold: Hold, hypervisor: &mut impl Hypervisor) -> io::Result<bool> {
-        let execution = self.check_relay(hypervisor)?;
-        let is_resumed = self.apply_without(hold, execution, hypervisor)?;
+        self.check_relay(hypervisor)?;
+        let is_resumed = self.apply_without(hold, hypervisor)?;
         self.remove(hold).map(|()| is_resumed)
     }
 
@@ -167,7 +167,7 @@ impl<'a> Holds<'a> {
         if hold == Hold::Mirror && self.has(Hold::Migration) {
             return Err(io::Error::other("the VM is migrating"));
         }
-        self.apply_without(hold, monitor.execution()?, monitor)
+        self.apply_without(hold, monitor)
     }
 
     /// Resumes the guest so that it can shut down.
@@ -182,28 +182,30 @@ impl<'a> Holds<'a> {
         if self.is_paused() || self.awaits_relay() { Ok(false) } else { wake(hypervisor) }
     }
 
-    fn apply_without(self, ending: Hold, execution: Execution, hypervisor: &mut impl Hypervisor) -> io::Result<bool> {
+    fn apply_without(self, ending: Hold, hypervisor: &mut impl Hypervisor) -> io::Result<bool> {
         let recorded = [Hold::Operator, Hold::Backup, Hold::Mirror, Hold::Migration];
-        let is_held = recorded.into_iter().any(|hold| hold != ending && self.has(hold));
+        if !recorded.into_iter().any(|hold| hold != ending && self.has(hold)) {
+            return hypervisor.send(Request::Resume).map(|()| true);
+        }
+        let execution = hypervisor.execution()?;
         // Only a resume takes QEMU out of the state of a sent guest.
-        if !is_held || execution == Execution::Sent {
+        if execution == Execution::Sent {
             hypervisor.send(Request::Resume)?;
         }
-        if is_held && execution != Execution::Paused {
+        if execution != Execution::Paused {
             hypervisor.send(Request::Pause)?;
         }
-        Ok(!is_held)
+        Ok(false)
     }
 
     /// Fails if the relay holds the guest, or is about to.
-    fn check_relay(self, hypervisor: &mut impl Hypervisor) -> io::Result<Execution> {
-        let execution = hypervisor.execution()?;
-        if execution == Execution::Sent || self.has(Hold::Migration) {
+    fn check_relay(self, hypervisor: &mut impl Hypervisor) -> io::Result<()> {
+        if hypervisor.execution()? == Execution::Sent || self.has(Hold::Migration) {
             Err(io::Error::other("the VM is migrating"))
         } else if self.has(Hold::Mirror) {
             Err(io::Error::other("the guest has not started yet; see `blixard status`"))
         } else {
-            Ok(execution)
+            Ok(())
         }
     }
 

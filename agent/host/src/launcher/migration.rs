@@ -73,7 +73,7 @@ impl Reception {
             let name = quoted(&format!("./{name}"));
             _ = writeln!(prelude, "ln -sfn {} {name} || exit", image.display());
         }
-        let script = Runner::of(&self.incoming.booted).qemu_script();
+        let script = Runner::of(self.incoming.runner()).qemu_script();
         Ok(script.ok_or_else(|| io::Error::other("its runner does not execute QEMU"))?.incoming(&prelude))
     }
 }

@@ -18,7 +18,7 @@ const SAVED_FILES: &str = "bin/blixard-saved-files";
 pub const SHARED_STORAGE: &str = "bin/blixard-shared-storage";
 const SNAPSHOT_BEFORE_UPDATE: &str = "bin/blixard-snapshot-before-update";
 const STORE_SHARE: &str = "bin/blixard-store-share";
-const VOLUMES: &str = "bin/blixard-volumes";
+pub(super) const VOLUMES: &str = "bin/blixard-volumes";
 
 /// A network interface whose addresses the cluster assigns.
 pub struct Interface {

@@ -10,7 +10,7 @@ use std::{fs, io};
 use super::metadata::SYSTEM;
 use super::{Runner, read_text};
 
-const RUNNER_DIRS: [&str; 2] = ["bin", "share"];
+pub(super) const RUNNER_DIRS: [&str; 2] = ["bin", "share"];
 /// The kernel parameters that contain system-specific paths: the init program and the store registration.
 const SYSTEM_PARAMETERS: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"];
 /// The parts of a NixOS system that `switch-to-configuration` does not apply, and their names for users.
@@ -93,7 +93,7 @@ fn machine_config(runner: &Runner) -> io::Result<(Contents, Option<String>)> {
 }
 
 /// Returns the files at or below these paths in `root`. A symlink to a directory yields its target and is not followed.
-fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
+pub(super) fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
     let mut files = Contents::new();
     let mut pending: Vec<PathBuf> = parts.iter().map(PathBuf::from).collect();
     while let Some(name) = pending.pop() {

@@ -44,7 +44,7 @@ impl<N: NixStore> Systemd<N> {
         incoming: &Incoming,
     ) -> Result<(), UnitsError> {
         let instance = vm.instance.clone();
-        if incoming.booted != vm.runner {
+        if *incoming.runner() != vm.runner {
             let booted = VmUnit { runner: incoming.booted.clone(), ..vm.clone() };
             if !runners::is_present(&booted) {
                 self.runners.realise(&booted).await?;

@@ -68,9 +68,14 @@ impl<N> Systemd<N> {
         Ok(())
     }
 
-    /// Records the runner of a VM that is about to be stopped or updated, if an older release has started it.
+    /// Records the runner of a VM that is about to be stopped or updated, if no start has done so: an older release has
+    /// started it, or a live migration has replaced the runner of its disk image.
     pub(super) async fn record_unknown_runner(&self, vm: &VmUnit) {
-        if self.volumes.read_note(&vm.instance.to_string()).is_some_and(|note| note.runner.is_none()) {
+        if self
+            .volumes
+            .read_note(&vm.instance.to_string())
+            .is_some_and(|note| note.runner.is_none() || Runner::of(&vm.runner).image_digest().is_some())
+        {
             self.record_runner(vm).await;
         }
     }

@@ -62,6 +62,11 @@ impl Migrator {
 }
 
 impl Hardware {
+    /// Omits the only disk for which an equivalent runner may have another path. QEMU sends the firmware with the memory.
+    pub(super) fn omit_replaced_firmware(&mut self, target: &Self) {
+        self.disks.retain(|path, _| target.disks.contains_key(path));
+    }
+
     /// Checks that the `target` has the same disks and address width as this source.
     pub(super) fn check_target(&self, target: &Self) -> Result<(), Failure> {
         if let Some((own, other)) = self.address_bits.zip(target.address_bits).filter(|(own, other)| own != other) {

@@ -13,6 +13,10 @@ use super::wire::CpuFeatures;
 
 /// The name under which QEMU keeps its end of the stream.
 const FD_NAME: &str = "blixard-migration";
+/// The limit of the pause during the first passes over the memory. QEMU uses up whatever it is allowed, so with the VM's own
+/// limit it would pause an idle guest to send pages that it has merely not reached yet.
+const INITIAL_PAUSE_MS: u16 = 2;
+const INITIAL_PASSES: u64 = 2;
 
 /// The result of `query-migrate`.
 pub struct Info(Value);
@@ -107,9 +111,21 @@ pub fn cpu_features(monitor: &mut Monitor) -> Result<CpuFeatures, MonitorError> 
 /// # Errors
 /// The monitor does not respond or refuses.
 pub fn send(monitor: &mut Monitor, stream: OwnedFd, max_pause_ms: u16, bandwidth_mib: u32) -> Result<(), MonitorError> {
-    let parameters = json!({ "downtime-limit": max_pause_ms, "max-bandwidth": u64::from(bandwidth_mib) << 20 });
+    let parameters = json!({ "downtime-limit": max_pause_ms.min(INITIAL_PAUSE_MS), "max-bandwidth": u64::from(bandwidth_mib) << 20 });
     monitor.execute("migrate-set-parameters", &parameters)?;
     begin(monitor, "migrate", "auto-converge", stream)
+}
+
+/// Returns the progress of [`send`], and allows the full pause once the first passes have not been enough.
+///
+/// # Errors
+/// The monitor does not respond or refuses.
+pub fn follow(monitor: &mut Monitor, max_pause_ms: u16) -> Result<Option<Progress>, MonitorError> {
+    let info = Info::query(monitor)?;
+    if info.is_in_progress() && info.0["ram"]["dirty-sync-count"].as_u64() > Some(INITIAL_PASSES) {
+        monitor.execute("migrate-set-parameters", &json!({ "downtime-limit": max_pause_ms }))?;
+    }
+    Ok(info.progress())
 }
 
 /// Starts receiving a guest from `stream`. QEMU locks the images only when it resumes the guest.

@@ -10,6 +10,7 @@ use blixard_core::manifest::MigrationPolicy;
 use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Address, BootTime, NodeId};
 use blixard_host::hypervisor::holds::Holds;
+use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::migration::{Hold, Progress, held_for};
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumesError;
@@ -87,10 +88,10 @@ impl Migrator {
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
         let link = link.insert(self.connect(order, *to, address, guest, &hardware)?);
         let bandwidth_mib = bandwidth_mib.unwrap_or(self.settings().migration_bandwidth_mib);
-        if !self.stream(order, &mut link.channel, pid, *policy, bandwidth_mib)? {
+        let Some(monitor) = self.stream(order, &mut link.channel, pid, *policy, bandwidth_mib)? else {
             return Ok(None);
-        }
-        self.confirm_pause(order, link, pid)?;
+        };
+        self.confirm_pause(order, link, monitor)?;
         Ok(Some(&mut link.channel))
     }
 
@@ -121,7 +122,9 @@ impl Migrator {
         }
     }
 
-    /// Passes QEMU's stream on until it ends. Returns false if the order has changed before that.
+    /// Passes QEMU's stream on until it ends. Returns `None` if the order has changed before that.
+    ///
+    /// The monitor is returned connected, to keep the pause short. Other clients get their turn at each query of the progress.
     fn stream(
         &self,
         order: &Order,
@@ -129,11 +132,13 @@ impl Migrator {
         pid: i32,
         policy: MigrationPolicy,
         bandwidth_mib: NonZeroU32,
-    ) -> Result<bool, Failure> {
+    ) -> Result<Option<Monitor>, Failure> {
         // The status tells the next process that this one may have left the guest paused.
         self.publish(order, None, None);
         let (own, other) = socket_pair()?;
-        qemu::send(&mut self.monitor(pid)?, other, policy.max_pause_ms(), bandwidth_mib.get()).map_err(failed)?;
+        let mut monitor = None;
+        qemu::send(monitor.insert(self.monitor(pid)?), other, policy.max_pause_ms(), bandwidth_mib.get())
+            .map_err(failed)?;
         let mut sender = Sender::new(channel, own, self.settings().stall_timeout)?;
         let began = Instant::now();
         let mut queried_at = Instant::now();
@@ -143,31 +148,38 @@ impl Migrator {
                 return Err(Failure::NotConverged(policy.timeout_seconds()));
             }
             if query.is_none() && queried_at.elapsed() >= PROGRESS_INTERVAL {
-                query = Some(self.query_progress(pid));
+                monitor = None;
+                query = Some(self.query_progress(pid, policy));
                 queried_at = Instant::now();
             }
             if self.mailbox.wait(sender.poll_fds(), PROGRESS_INTERVAL) {
                 if !self.has_order(order) {
-                    return Ok(false);
+                    return Ok(None);
                 }
-                if let Some(progress) = query.as_ref().and_then(|query| query.try_recv().ok()) {
+                if let Some(result) = query.as_ref().and_then(|query| query.try_recv().ok()) {
                     query = None;
-                    self.publish(order, None, progress);
+                    self.publish(order, None, result.as_ref().and_then(|(_, progress)| *progress));
+                    monitor = result.map(|(monitor, _)| monitor);
                 }
             }
         }
-        Ok(true)
+        let monitor = monitor.or_else(|| Some(query?.recv().ok()??.0));
+        monitor.map_or_else(|| self.monitor(pid), Ok).map(Some)
     }
 
     /// Uses another thread, because QEMU does not serve its monitor while it waits to write the end of the stream.
-    fn query_progress(&self, pid: i32) -> Receiver<Option<Progress>> {
+    fn query_progress(&self, pid: i32, policy: MigrationPolicy) -> Receiver<Option<(Monitor, Option<Progress>)>> {
         let hypervisors = Arc::clone(&self.settings().hypervisors);
         let instance = self.instance.clone();
-        self.mailbox.spawn(move || Info::query(&mut hypervisors.monitor(&instance, pid).ok()?).ok()?.progress())
+        self.mailbox.spawn(move || {
+            let mut monitor = hypervisors.monitor(&instance, pid).ok()?;
+            let progress = qemu::follow(&mut monitor, policy.max_pause_ms()).ok()?;
+            Some((monitor, progress))
+        })
     }
 
     /// Puts the instance on hold, and tells the target so, if QEMU has completed the migration.
-    fn confirm_pause(&self, order: &Order, link: &mut Link, pid: i32) -> Result<(), Failure> {
+    fn confirm_pause(&self, order: &Order, link: &mut Link, mut monitor: Monitor) -> Result<(), Failure> {
         let ended_at = boot_time::now();
         let confirmed = run_dir::read(&self.run_dir().relay_quorum()).unwrap_or_default().unwrap_or_default();
         if link.ordered_at.max(confirmed).until(ended_at) > QUORUM_TIMEOUT {
@@ -175,7 +187,6 @@ impl Migrator {
         }
         // A launcher that has missed the hold runs only after this QEMU has exited, which the next step would show.
         run_dir::write(&self.run_dir().vm_hold(&self.instance), &Hold::Sent(order.attempt)).map_err(failed)?;
-        let mut monitor = self.monitor(pid)?;
         let info = Info::query(&mut monitor).map_err(failed)?;
         if !info.is_completed() || run_state(&mut monitor).map_err(failed)? != "postmigrate" {
             let why = info.error().unwrap_or("another client of its monitor has interfered");

@@ -30,6 +30,14 @@ const TICK: Duration = Duration::from_secs(1);
 /// A source is silent while QEMU scans the guest's memory, or virtiofsd its files.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A hypervisor that waits for a guest.
+struct Receiver {
+    pid: i32,
+    guest: Guest,
+    /// Whether it is that of another, equivalent runner.
+    is_successor: bool,
+}
+
 /// A guest that is complete on this host, and waits for the handover.
 pub(super) struct Arrival {
     attempt: Attempt,
@@ -52,12 +60,12 @@ impl Arrival {
 impl Migrator {
     /// Receives the guest. Returns once the order has changed, or the migration has failed.
     pub(super) fn receive(&mut self, order: &Order, from: NodeId) -> Result<Option<Report>, Failure> {
-        let Some((pid, guest)) = self.await_hypervisor(order)? else { return Ok(None) };
+        let Some(Receiver { pid, guest, is_successor }) = self.await_hypervisor(order)? else { return Ok(None) };
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
         let is_mirrored = self.mirror(order, pid)?;
         self.publish(order, Some(Report::Ready), None);
         let Some(source) = self.await_source(order, from) else { return Ok(None) };
-        let checked = check_source(&source, &guest, &hardware);
+        let checked = check_source(&source, &guest, &hardware, is_successor);
         let mut channel = source.channel;
         let loaded = checked.and_then(|()| self.load(order, &mut channel, pid));
         let (paused_at, monitor) = match loaded {
@@ -82,17 +90,17 @@ impl Migrator {
         Ok(Some(Report::Received))
     }
 
-    /// Waits until the hypervisor of this migration responds, and returns its process and what it can receive.
-    fn await_hypervisor(&self, order: &Order) -> Result<Option<(i32, Guest)>, Failure> {
+    /// Waits until the hypervisor of this migration responds.
+    fn await_hypervisor(&self, order: &Order) -> Result<Option<Receiver>, Failure> {
         while self.has_order(order) {
-            let booted = match Hold::read(self.run_dir(), &self.instance).map_err(failed)? {
-                Some(Hold::Incoming(incoming)) if incoming.attempt == order.attempt => Some(incoming.booted),
+            let incoming = match Hold::read(self.run_dir(), &self.instance).map_err(failed)? {
+                Some(Hold::Incoming(incoming)) if incoming.attempt == order.attempt => Some(incoming),
                 _ => None,
             };
-            let interval = if booted.is_some() { START_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
-            let found =
-                booted.and_then(|booted| self.qemu().and_then(|pid| Some((booted, pid, self.monitor(pid).ok()?))));
-            let Some((booted, pid, mut monitor)) = found else {
+            let interval = if incoming.is_some() { START_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
+            let found = incoming
+                .and_then(|incoming| self.qemu().and_then(|pid| Some((incoming, pid, self.monitor(pid).ok()?))));
+            let Some((incoming, pid, mut monitor)) = found else {
                 self.mailbox.wait([], interval);
                 continue;
             };
@@ -101,7 +109,8 @@ impl Migrator {
             {
                 return Err(Failure::Error("the target's relay was restarted".to_owned()));
             }
-            return Ok(Some((pid, Guest { booted, cpu: cpu_features(&mut monitor).map_err(failed)? })));
+            let guest = Guest { booted: incoming.booted, cpu: cpu_features(&mut monitor).map_err(failed)? };
+            return Ok(Some(Receiver { pid, guest, is_successor: incoming.successor.is_some() }));
         }
         Ok(None)
     }
@@ -199,14 +208,17 @@ fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), Failure>
 }
 
 /// Checks that this host's hypervisor is the `source`'s, with the same hardware and at least the same CPU features.
-fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware) -> Result<(), Failure> {
+fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware, is_successor: bool) -> Result<(), Failure> {
     if source.hello.guest.booted != guest.booted {
         return Err(Failure::Error("the guest has restarted".to_owned()));
     }
-    let expected = match &source.hardware[..] {
+    let mut expected = match &source.hardware[..] {
         [] => Hardware::default(),
         payload => serde_json::from_slice(payload).map_err(failed)?,
     };
+    if is_successor {
+        expected.omit_replaced_firmware(hardware);
+    }
     check_cpu(&source.hello.guest.cpu, &guest.cpu)?;
     expected.check_target(hardware)
 }

@@ -90,7 +90,8 @@ impl Pair {
         });
         source.guest.qemu.machine().memory = pattern(1, 2 * MIB);
         run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("db")).unwrap();
-        let hold = Hold::Incoming(Incoming { attempt: ATTEMPT, booted: runner("db"), has_copy: false });
+        let hold =
+            Hold::Incoming(Incoming { attempt: ATTEMPT, booted: runner("db"), successor: None, has_copy: false });
         run_dir::write(&target.run_dir.vm_hold(&instance()), &hold).unwrap();
         Self { network: Network::to(target.address), source, target, policy: MigrationPolicy::default() }
     }
@@ -237,11 +238,26 @@ fn a_guest_that_does_not_converge_within_its_limits_is_cancelled() {
     let machine = pair.source.guest.qemu.machine();
     assert_eq!(machine.migration, Some("cancelled"));
     for arguments in [
-        json!({ "downtime-limit": 30, "max-bandwidth": 5 * MIB }),
+        json!({ "downtime-limit": 2, "max-bandwidth": 5 * MIB }),
         json!({ "capabilities": [{ "capability": "auto-converge", "state": true }] }),
     ] {
         assert!(machine.commands.iter().any(|(_, sent)| *sent == arguments), "{arguments}");
     }
+}
+
+#[test]
+fn the_full_pause_is_allowed_only_after_two_passes() {
+    let mut pair = Pair::new();
+    let qemu = pair.source.guest.qemu.clone();
+    qemu.machine().ending = Ending::NeverConverges;
+    qemu.machine().passes = 2;
+    pair.prepare(SOURCE);
+    pair.send();
+    let is_allowed = || qemu.machine().commands.iter().any(|(_, sent)| sent["downtime-limit"] == 100);
+    pair.source.wait_until(|| qemu.machine().commands.iter().skip_while(|(name, _)| name != "migrate").count() > 4);
+    assert!(!is_allowed());
+    qemu.machine().passes = 3;
+    pair.source.wait_until(is_allowed);
 }
 
 #[test]

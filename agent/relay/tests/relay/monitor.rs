@@ -26,6 +26,7 @@ pub struct Machine {
     pub state: &'static str,
     pub migration: Option<&'static str>,
     pub memory: Vec<u8>,
+    pub passes: u64,
     pub ending: Ending,
     pub cpu_features: u64,
     pub address_bits: u64,
@@ -75,7 +76,9 @@ impl Qemu {
         match command {
             "query-version" => return json!({ "qemu": { "major": 10 } }),
             "query-status" => return json!({ "status": machine.state }),
-            "query-migrate" => return json!({ "status": machine.migration, "blocked-reasons": machine.blockers }),
+            "query-migrate" => {
+                return json!({ "status": machine.migration, "blocked-reasons": machine.blockers, "ram": { "dirty-sync-count": machine.passes } });
+            }
             "query-block" => {
                 let disks = [(false, machine.disk), (true, machine.read_only_disk)];
                 return json!(disks.map(|(ro, file)| json!({ "inserted": { "ro": ro, "file": file } })));

@@ -165,7 +165,26 @@ fn drain_summary(name: &NodeName, plan: Option<&Confirmed>, status: &proto::Stat
         format!(", but these VMs have instances that are down: {vms}")
     };
     let lines = down.map(|instance| format!("{} is pending: {}\n", instance.name, instance.reason));
-    lines.chain([format!("{name} is empty{but}")]).collect()
+    let is_reachable = |host: &str| status.nodes.iter().any(|node| node.name == host && node.alive);
+    let sole = copies_on(name, status).filter(|instance| !is_reachable(&instance.volumes_host));
+    let sole: Vec<_> = sole.map(|instance| instance.name.as_str()).collect();
+    let summary = if sole.is_empty() {
+        format!("{name} is empty{but}")
+    } else {
+        format!("{name} runs no VMs, but has the only reachable copy of {}", sole.join(", "))
+    };
+    lines.chain([summary]).collect()
+}
+
+/// Returns the instances of which the host is a standby.
+pub(super) fn copies_on<'a>(
+    name: &NodeName,
+    status: &'a proto::StatusReply,
+) -> impl Iterator<Item = &'a proto::Instance> {
+    status
+        .instances
+        .iter()
+        .filter(|one| one.standby.iter().chain(&one.previous_standby).any(|copy| copy.host == name.as_str()))
 }
 
 /// Returns the progress of a drain.

@@ -14,6 +14,7 @@ use clap::Args;
 use super::batch::{Batch, checked_names};
 use super::budget::within_budget;
 use super::move_target::{Target, TargetChooser};
+use super::outdated;
 use crate::client::handover::Handover;
 use crate::client::lookup::only_instance;
 use crate::client::wait::{WaitState, watch};
@@ -30,10 +31,14 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Args, Debug)]
 #[command(mut_arg("live", |live| live.conflicts_with("abandon_volumes")))]
 #[command(mut_arg("no_wait", |flag| flag.help("Return once the target host has the runner, without waiting for the move")))]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct MoveArgs {
     /// Names of instances, such as web-0, or of VMs that have one instance
-    #[arg(required = true, value_name = "INSTANCE")]
+    #[arg(required_unless_present = "outdated", value_name = "INSTANCE")]
     instances: Vec<String>,
+    /// Migrate all guests from disk images that still run on an outdated QEMU, one at a time; never restarts one
+    #[arg(long, conflicts_with_all = ["instances", "to", "cancel", "abandon_volumes", "no_live", "no_wait"])]
+    outdated: bool,
     /// Name of the target host [default: that of the in-sync standby, or the eligible host with the most free memory]
     #[arg(long, value_name = "HOST")]
     to: Option<NodeName>,
@@ -72,9 +77,19 @@ impl fmt::Display for PreparedMove {
 }
 
 pub(super) async fn move_all(args: &MoveArgs) -> CliResult {
-    let MoveArgs { instances, cancel, confirm, options, .. } = args;
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let names = checked_names(&mut client, instances).await?;
+    let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
+    if args.outdated {
+        return outdated::migrate(client.clone(), &args.options, args.confirm, async |names| {
+            move_named(client, args, names).await
+        })
+        .await;
+    }
+    let names = checked_names(&mut client, &args.instances).await?;
+    move_named(client, args, names).await
+}
+
+async fn move_named(mut client: Client, args: &MoveArgs, names: Vec<String>) -> CliResult {
+    let MoveArgs { cancel, confirm, options, .. } = args;
     let mut found = BTreeMap::new();
     for name in &names {
         found.insert(name.clone(), only_instance(&mut client, name).await?);
@@ -161,13 +176,14 @@ async fn prepare(
         prefetch_runner(client, found, &to).await?;
     }
     let request = proto::MoveRequest {
-        live: live.mode(),
+        live: if args.outdated { proto::Live::Always.into() } else { live.mode() },
         instance: found.name.clone(),
         to,
         abandon_volumes: *abandon_volumes,
         force: *force,
         bandwidth_mib: bandwidth_mib.map_or(0, NonZeroU32::get),
-        is_rebalancing: false,
+        // The user has not chosen this host.
+        is_rebalancing: args.outdated,
     };
     Ok(PreparedMove { request, needs_plan: *abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() })
 }
@@ -201,7 +217,8 @@ pub async fn move_and_wait(mut client: Client, request: proto::MoveRequest, opti
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
 pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &str) -> Result<(), CliError> {
     let state = moved.state();
-    let proto::Instance { name: instance, node, runner, .. } = moved;
+    let proto::Instance { name: instance, node, runner, successor_runner, .. } = moved;
+    let runner = if successor_runner.is_empty() { runner } else { successor_runner };
     if state != Some(InstanceState::Running) || node == to {
         return Ok(());
     }

@@ -49,7 +49,8 @@ impl Job {
             return Err(OperationError::NoVolumes(self.volumes.path(&name)).into());
         }
         let no_source = || JobError::NoSource { image: word(&self.spec.name) };
-        let runner = Runner::new(self.cluster.instance(&self.instance)?.ok_or_else(no_source)?.runner);
+        let shown = self.cluster.instance(&self.instance)?.ok_or_else(no_source)?;
+        let runner = Runner::new(if shown.successor_runner.is_empty() { shown.runner } else { shown.successor_runner });
         if !runner.is_runnable() {
             return Err(JobError::NoRunner(self.instance.clone()));
         }

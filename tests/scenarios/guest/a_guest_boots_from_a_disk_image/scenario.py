@@ -77,17 +77,16 @@ with subtest("the display is on a private socket and in the web UI, for operator
     expect(screen).to_have_count(0)
     assert browser.errors == [], browser.errors
 
-with subtest("a changed source keeps the volume, until a reseed sets it aside"):
+with subtest("a changed source keeps the guest and the volume, until a reseed sets that aside"):
     changed = declaration(make_source("second"))
     alpha.succeed(f"cat > /run/changed.json <<'END'\n{json.dumps(changed)}\nEND")
     plan = " ".join(alpha.execute("blixard plan /run/changed.json")[1].split())
     assert "keeps its data until you run `blixard volume reseed`" in plan, plan
     before = process(primary, VM)
     apply(alpha, changed)
-    wait_for("a restart", lambda: is_active(primary, VM) and process(primary, VM), lambda now: now and now != before)
-    wait_until_in_sync(hosts, VM)
-    assert label(primary) == "first"
-    assert "6B 65 70 74" in uefi_shell(alpha, VM, f"setvar {VARIABLE}")
+    wait_for("the update", lambda: status(alpha)["updates"], [].__eq__)
+    assert (label(primary), process(primary, VM)) == ("first", before)
     standby.succeed("blixard volume reseed firmware --restart --yes", timeout=MAX_WAIT)
     assert (label(primary), label(primary, f"/var/lib/blixard/vms/{VM}.given-up-1/root.img")) == ("second", "first")
     wait_until_in_sync(hosts, VM)
+    assert "6B 65 70 74" in uefi_shell(alpha, VM, f"setvar {VARIABLE}")

@@ -142,7 +142,8 @@ fn downtime(vms: &BTreeSet<VmName>) -> Downtime {
     if vms.is_empty() { Downtime::None } else { Downtime::Vms(vms.clone()) }
 }
 
-/// Returns what `drain` does to the cluster in `start`. An unreachable node is assumed to return for its drain.
+/// Returns what `drain` does to the cluster in `start`. An unreachable node is assumed to return for its drain, after its
+/// failover.
 ///
 /// # Errors
 /// The operation would be refused, or takes too long to predict.
@@ -244,13 +245,19 @@ impl Run<'_> {
         });
         let arriving: Vec<_> = arriving.collect();
         let scope = (!matches!(self.drain.kind, DrainKind::Reboot(_))).then_some(node);
+        // The guests of an unreachable host fail over, or may be gone by the time that it returns.
+        let is_reachable = state.is_alive(node);
+        let mode = if is_reachable { self.drain.live } else { LiveMode::Never };
         self.future.history = History::default();
+        if !is_reachable {
+            self.future.run(&[])?;
+        }
         self.future.execute(Command::SetNodeAlive { node, alive: true });
         self.future.require(command)?;
         if self.drain.volumes == DrainedVolumes::Move {
             self.future.request(Command::DrainVolumes { node: scope })?;
         }
-        self.future.execute(Command::DrainLive { node: scope, mode: self.drain.live });
+        self.future.execute(Command::DrainLive { node: scope, mode });
         let mut shortfalls = BTreeMap::new();
         loop {
             self.future.execute(Command::AcceptDowntime { node: scope, downtime: downtime(&self.down) });

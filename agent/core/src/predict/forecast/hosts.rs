@@ -79,7 +79,7 @@ fn copy_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> 
         CopyState::InSync | CopyState::Restoring if !is_primary && !is_placed && !is_disk_full => {
             report(standby.attempt, CopyReport::Sealed)
         }
-        CopyState::Sealed if is_primary && is_placed && !state.is_migrating(id) => {
+        CopyState::Sealed if is_primary && is_placed && state.migration(id).is_none() => {
             report(standby.attempt, CopyReport::Invalidate)
         }
         _ => None,

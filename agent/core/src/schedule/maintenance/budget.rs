@@ -58,8 +58,7 @@ fn has_run_for(state: &State, placement: &Placement, least_ms: u64, clock: Clock
 
 /// Returns the spec whose runner a placement has: during a rollout, that may be the previous one.
 fn running_spec<'a>(state: &'a State, id: &InstanceId, placement: &Placement, declared: &'a VmSpec) -> &'a VmSpec {
-    let is_declared = declared.runners.get(usize::from(id.replica)) == Some(&placement.unit.runner);
-    state.rollout(&id.vm).filter(|_| !is_declared).map_or(declared, |rollout| &rollout.last_good)
+    state.rollout(&id.vm).filter(|_| !placement.has_runner_of(declared)).map_or(declared, |rollout| &rollout.last_good)
 }
 
 /// Why the budget does not allow a stop.

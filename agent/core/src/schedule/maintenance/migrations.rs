@@ -21,6 +21,8 @@ const RETRY_DELAY_MS: u64 = 2_000;
 const MAX_RETRY_DELAY_MS: u64 = 60_000;
 /// The time that a host has for a step that involves no waiting.
 const STEP_TIMEOUT_MS: u64 = 60_000;
+/// How long a drain waits for a host to report on a changed declaration.
+const REPORT_TIMEOUT_MS: u64 = 10_000;
 /// The time that a target has to fetch the runner and start it.
 const PREPARE_TIMEOUT_MS: u64 = 15 * 60_000;
 
@@ -38,7 +40,9 @@ pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
         Some(Mobility::Blocked(blocker)) => BlockedReason::Runner(blocker),
         _ if !is_running => BlockedReason::NotRunning,
         None => BlockedReason::Unexamined,
-        _ if state.desired_spec(id).is_none_or(|spec| !placement.matches_spec(id, &spec)) => {
+        _ if state.desired_spec(id).is_none_or(|spec| !placement.matches_spec(id, &spec))
+            && state.uncompared_runner(id).is_none() =>
+        {
             BlockedReason::UpdatePending
         }
         _ if state.standby(id).is_some_and(|standby| standby.copy == CopyState::Precopied) => BlockedReason::Unmirrored,
@@ -69,7 +73,7 @@ pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId)
         inventory.unavailable.contains(&placement.unit.runner)
             || inventory.unavailable_booted.contains(&placement.unit.instance)
     });
-    if lacks_runner {
+    if lacks_runner && state.successor_on(&placement.unit.instance, node).is_none() {
         return Some(BlockedReason::RunnerMissing(state.nodes().get(&node)?.name.clone()));
     }
     old_fence(state, placement, node)
@@ -112,6 +116,9 @@ pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
         reason if insists => Departure::Wait(DrainWait::NotLive(reason)),
         _ => Departure::Restart,
     };
+    if is_about_to_report(state, id, placement, clock) {
+        return Departure::Wait(DrainWait::Migration);
+    }
     if let Some(reason) = blocked_reason(state, id) {
         return blocked(reason);
     }
@@ -144,6 +151,16 @@ pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
         Ok(node) => Departure::Migrate(node),
         Err(reason) => blocked(reason),
     }
+}
+
+/// Returns whether an instance's host is examining or applying a change that may leave the guest able to migrate.
+fn is_about_to_report(state: &State, id: &InstanceId, placement: &Placement, clock: Clock) -> bool {
+    let since = if placement.health() == Health::Reconfiguring && placement.constraints.hypervisor == Hypervisor::Qemu {
+        Some(placement.placed_at)
+    } else {
+        state.uncompared_runner(id).and(state.rollout(&id.vm)).map(|rollout| rollout.started_at)
+    };
+    since.is_some_and(|since| clock.elapsed_ms(since) < REPORT_TIMEOUT_MS)
 }
 
 fn is_busy(search: &Search<'_>, node: NodeId) -> bool {

@@ -12,7 +12,7 @@ use crate::manifest::VmSpec;
 use crate::schedule::placement::placing;
 use crate::schedule::{Capacity, Clock, PlacementChange, may_change, stop_for};
 use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State, UpdateStart};
-use crate::types::{InstanceId, NodeId, VmName};
+use crate::types::{InstanceId, NodeId, StorePath, VmName};
 
 mod failure;
 
@@ -35,6 +35,8 @@ pub enum RolloutWait {
     Placement(InstanceId),
     /// The second instance still uses the first one's new runner.
     Runner(InstanceId, InstanceId),
+    /// The instance's host has yet to find out whether this runner requires a restart.
+    Comparison(InstanceId, StorePath),
     /// A user has stopped the VM.
     VmStopped,
     /// All replicas are updated, and one is still on probation.
@@ -130,7 +132,10 @@ impl<'a> Rollouts<'a> {
                 }
                 _ => match placement.filter(|placement| !self.can_update_on_its_host(placement)) {
                     Some(placement) => remaining.stalled = Some(RolloutWait::Host(id.clone(), placement.node)),
-                    None => remaining.pending.push((id, placement)),
+                    None => match state.uncompared_runner(id) {
+                        Some(runner) => remaining.stalled = Some(RolloutWait::Comparison(id.clone(), runner)),
+                        None => remaining.pending.push((id, placement)),
+                    },
                 },
             }
         }

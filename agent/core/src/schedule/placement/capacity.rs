@@ -164,7 +164,7 @@ impl Capacity {
             Err(reason) if placement.request.disk_mib > 0 || reason.awaits_switch() => PlacementChange::Blocked(reason),
             Err(reason) => PlacementChange::Move(reason),
             Ok(()) if changes_failover => PlacementChange::Replace,
-            Ok(()) if unit.runner != placement.unit.runner => PlacementChange::Restart,
+            Ok(()) if !placement.has_runner(&unit.runner) => PlacementChange::Restart,
             Ok(()) => PlacementChange::InPlace,
         })
     }

@@ -32,7 +32,7 @@ pub fn needed_for(state: &State, decision: &Command) -> Option<Prefetch> {
         return None;
     }
     let prefetch = |id: &InstanceId, node, is_required| {
-        let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
+        let runner = state.desired_runner(id)?;
         let is_present = state.runner_presence(node, &runner) == RunnerPresence::Present;
         // A required fetch also shows that the node is still there.
         (is_required || !is_present).then_some(Prefetch { node, runner, is_required })
@@ -41,7 +41,7 @@ pub fn needed_for(state: &State, decision: &Command) -> Option<Prefetch> {
         // The host would fetch the runner itself, but then stop the instance on a check of the budget that is stale.
         // Meanwhile the old guest would count as starting, and have no health checks.
         Command::Place { .. } => {
-            let needed = prefetch(id, placement.node, false).filter(|needed| needed.runner != placement.unit.runner)?;
+            let needed = prefetch(id, placement.node, false).filter(|needed| !placement.has_runner(&needed.runner))?;
             // Without an inventory, only the host's own attempt shows an operator that the fetch fails.
             let inventory = state.runner_inventory(placement.node);
             Some(Prefetch {

@@ -1,4 +1,5 @@
-//! Replaces a standby that has its copy but could not run its instance: after its timeout, or once the primary must leave.
+//! Replaces a standby that has its copy but could not run its instance: after its timeout, once the primary must leave,
+//! or before its host is removed.
 //!
 //! The old copy stays in sync until the new one is. A reboot of the standby is never a reason.
 
@@ -9,7 +10,7 @@ use super::unfit::{Request, UnfitReason};
 use crate::command::{Command, Downtime};
 use crate::replication::StandbyDecision;
 use crate::schedule::Clock;
-use crate::state::State;
+use crate::state::{GUARDED_REMOVAL_SINCE, State};
 use crate::types::{Availability, InstanceId, NodeId, Timestamp};
 
 /// How long a host that has booted may lack its networks, mounts and runners.
@@ -42,7 +43,7 @@ impl UnfitStandbys {
             && member.booted_at.is_some_and(|at| clock.elapsed_ms(at) < BOOT_MS);
         let must_leave = state.is_evacuating(state.volumes_on(id)?) && state.is_desired(id);
         let is_overdue = clock.least_elapsed_ms(since) >= state.next_spec(id)?.volumes.standby_timeout_ms();
-        if is_booting || !(must_leave || is_overdue) {
+        if !member.leaving && (is_booting || !(must_leave || is_overdue)) {
             return None;
         }
         search.reserve_for_moves();
@@ -56,13 +57,35 @@ impl UnfitStandbys {
 /// Returns the node that would replace an instance's standby, if that is unfit.
 pub(crate) fn replacement(search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
     let state = search.state;
-    let standby = state.standby(id).filter(|_| is_unfit(search, id))?;
-    let primary = state.volumes_on(id).filter(|primary| state.is_alive(*primary))?;
+    let standby = state.standby(id)?;
     let is_busy =
         standby.handover.is_some() || state.is_migrating(id) || state.instances()[id].incoming_copy().is_some();
     if is_busy || !(standby.copy.is_behind() || state.keeps_replaced_standby(id)) {
         return None;
     }
+    candidate(search, id)
+}
+
+/// Returns the instances whose copies must leave `node` before it is removed. Without a spare host, there are none.
+pub fn awaited_copies(state: &State, node: NodeId) -> impl Iterator<Item = &InstanceId> {
+    let is_guarded = state.level() >= Some(GUARDED_REMOVAL_SINCE) && state.is_alive(node);
+    let mut search = None;
+    state.copies_on(node).filter(move |id| {
+        match state.standby(id).filter(|_| is_guarded && state.standby_on(id, node).is_some()) {
+            None => false,
+            // An operator ends the wait for a copy that fails by cordoning its host.
+            Some(next) if next.node != node => state.nodes()[&next.node].availability != Availability::Cordoned,
+            Some(own) => {
+                own.copy.is_current() && candidate(search.get_or_insert_with(|| Search::new(state)), id).is_some()
+            }
+        }
+    })
+}
+
+/// Like [`replacement`], also while another operation delays it.
+fn candidate(search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
+    let state = search.state;
+    let primary = state.volumes_on(id).filter(|primary| state.is_alive(*primary) && is_unfit(search, id))?;
     let spec = state.declaring_vm(id)?.spec;
     let node = search.standby_candidate(id, &spec, primary)?;
     // A candidate may lack the runner too.
@@ -77,7 +100,7 @@ fn is_unfit(search: &Search<'_>, id: &InstanceId) -> bool {
         && state.rolling_reboot().is_none_or(|reboots| reboots.current != Some(standby.node))
         && *state.accepted_downtime(Some(standby.node)) != Downtime::All;
     let mut lasting = |reason| match reason {
-        UnfitReason::Rebooting | UnfitReason::NotArmed | UnfitReason::NotRegistered | UnfitReason::Leaving => Ok(()),
+        UnfitReason::Rebooting | UnfitReason::NotArmed | UnfitReason::NotRegistered => Ok(()),
         reason => Err(reason),
     };
     let request = Request::of(state, id, &spec);
@@ -85,3 +108,6 @@ fn is_unfit(search: &Search<'_>, id: &InstanceId) -> bool {
         && spec.volumes.is_replicated()
         && search.capacity.check_instance(state, id, standby.node, &request, &mut lasting).is_err()
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,7 @@
 //! What would happen to the instances of a node if it failed now.
 //!
-//! The estimate runs the scheduler's own searches in the scheduler's order, and then undoes them. It needs no copy of
-//! the state, so the estimates for all nodes cost about one search per instance.
+//! The estimate runs the scheduler's own searches in the scheduler's order, and then undoes them. It copies the state
+//! only if the loss would cancel a removal, so the estimates for all nodes cost about one search per instance.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -112,6 +112,9 @@ impl<'a> LossEstimator<'a> {
     /// Estimates the loss of the node `gone` alone.
     pub fn estimate(&mut self, gone: NodeId) -> LossEstimate {
         let state = self.search.state;
+        if let Some(state) = state.without_removal_of_standby(gone) {
+            return LossEstimator::new(&state, self.clock).estimate(gone);
+        }
         let mut loss = estimate(&mut self.search, gone, self.clock);
         let keeps_quorum = || {
             let servers: Vec<_> = state.servers().map(|(node, _)| *node).collect();

@@ -96,6 +96,7 @@ impl State {
             member.info = Some(info);
             self.dirty.node_infos.insert(node);
             self.record_storage_of_node(node);
+            self.compare_runners_on(node);
         }
         self.assign_slot(node);
         self.confirm_releases(node);
@@ -116,6 +117,7 @@ impl State {
             if !alive {
                 self.requeue_unstarted_tasks(node, at);
                 self.release_reservations_on(node);
+                self.cancel_removal_of_standby(node);
             }
         }
         Ok(Reply::Done)

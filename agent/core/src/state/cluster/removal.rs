@@ -1,4 +1,4 @@
-//! Node removal: the node's instances move away, then it loses its vote, then its record is deleted.
+//! Node removal: the node's instances and copies move away, then it loses its vote, then its record is deleted.
 //!
 //! The vote is removed by single-server membership changes, and only if the remaining reachable servers form a quorum.
 //! A leader transfers leadership first. Removing a dead node releases its instances only on an operator's confirmation.
@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::Reply;
+use crate::command::{Downtime, Reply};
 use crate::refusal::{CopyRefusal, InstanceList, Refusal};
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{AbortReason, Instance, InstanceEvent, LostReason, NodeEvent, State};
@@ -16,6 +16,8 @@ use crate::types::{Exit, InstanceId, Level, NodeId, Timestamp};
 
 /// The feature level from which a removal also counts volumes that are no longer declared and not yet retained.
 const UNDECLARED_VOLUMES_SINCE: Level = Level(7);
+/// The feature level from which a removal waits for standbys to be replaced, and is cancelled if one is needed meanwhile.
+pub const GUARDED_REMOVAL_SINCE: Level = Level(9);
 
 impl State {
     /// Returns whether `node` is a former member.
@@ -100,6 +102,34 @@ impl State {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Returns the node that is being removed although an instance of `primary` would fail over to it.
+    fn leaving_standby(&self, primary: NodeId) -> Option<NodeId> {
+        let protected =
+            self.copies_on(primary).filter(|id| self.volumes_on(id) == Some(primary) && self.has_current_copy(id));
+        let mut standbys = protected.filter_map(|id| Some(self.failover_standby(id)?.node));
+        standbys.find(|node| self.nodes[node].leaving).filter(|_| self.level() >= Some(GUARDED_REMOVAL_SINCE))
+    }
+
+    /// Returns a copy of the state without the removal that the loss of `primary` would cancel, if there is one.
+    pub(crate) fn without_removal_of_standby(&self, primary: NodeId) -> Option<Self> {
+        self.leaving_standby(primary)?;
+        let mut state = self.clone();
+        state.cancel_removal_of_standby(primary);
+        let dirty = std::mem::take(&mut state.dirty);
+        state.update_indexes(&dirty);
+        Some(state)
+    }
+
+    /// Cancels the removal of a node that has the only current copy of an instance, now that `primary` is unreachable.
+    pub(in crate::state) fn cancel_removal_of_standby(&mut self, primary: NodeId) {
+        let Some(node) = self.leaving_standby(primary) else { return };
+        let member = self.nodes.get_mut(&node).expect("a standby is a member");
+        member.leaving = false;
+        member.accepted_downtime = Downtime::None;
+        self.dirty.nodes.insert(node);
+        self.record_node_event(node, NodeEvent::RemovalCancelled);
     }
 
     /// Returns the instances whose volumes are on `node`.

@@ -163,6 +163,7 @@ pub enum NodeEvent {
     /// The node became the holder of a floating address.
     AddressAssigned(Ipv4Addr),
     AddressReleased(Ipv4Addr),
+    RemovalCancelled,
 }
 
 /// An event of the cluster.
@@ -241,6 +242,7 @@ impl Event {
                 NodeEvent::Availability(Availability::Draining) => "draining",
                 NodeEvent::Availability(Availability::Rebooting) => "rebooting",
                 NodeEvent::Leaving => "leaving",
+                NodeEvent::RemovalCancelled => "removal-cancelled",
                 NodeEvent::Removed => "removed",
                 NodeEvent::ServerAdded => "enlisted",
                 NodeEvent::ManifestPending { .. } => "held",
@@ -407,6 +409,7 @@ impl NodeEvent {
             Self::ManifestPending { manifest } => {
                 format!("the host declares manifest {}, which is pending", manifest.short())
             }
+            Self::RemovalCancelled => "it has the only reachable copy of a VM's volumes".to_owned(),
             Self::Joined | Self::Rejoined | Self::Availability(_) | Self::Leaving | Self::Removed | Self::Booted => {
                 String::new()
             }

@@ -119,7 +119,7 @@ impl State {
     }
 
     /// Returns the instances whose only reachable current copy is their standby's on `node`.
-    pub(in crate::state) fn sole_copies_on(&self, node: NodeId) -> impl Iterator<Item = &InstanceId> {
+    pub fn sole_copies_on(&self, node: NodeId) -> impl Iterator<Item = &InstanceId> {
         self.copies_on(node).filter(move |id| self.is_current_copy_on(id, node) && !self.has_reachable_primary(id))
     }
 

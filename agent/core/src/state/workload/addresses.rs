@@ -88,8 +88,7 @@ impl State {
         let instance = self.instances.get(id);
         let known = instance.map_or(&[][..], Instance::addresses);
         let placement = instance.and_then(|instance| instance.placement.as_ref());
-        let is_renumbered = placement
-            .is_some_and(|placed| spec.runners.get(usize::from(id.replica)) != Some(&placed.unit.runner))
+        let is_renumbered = placement.is_some_and(|placed| !placed.has_runner_of(spec))
             && known.iter().any(|assigned| self.is_outside_subnet(assigned));
         let stays = placement.is_some() && !is_renumbered;
         if stays && known.iter().map(|assigned| &assigned.network).eq(&spec.addresses) {

@@ -55,6 +55,8 @@ impl State {
             Some(Failure::Stopped)
         } else if !has_lease || self.is_evacuating(migration.to) || !self.is_alive(migration.to) {
             Some(Failure::TargetUnavailable)
+        } else if migration.successor.is_some() && self.is_back_at_its_runner(id) {
+            Some(Failure::Cancelled)
         } else {
             let is_current = migration.copy.is_none() || migration.copy == copy.map(|standby| standby.attempt);
             (!is_current).then_some(Failure::CopyOutOfSync)
@@ -125,6 +127,7 @@ impl State {
         self.update_migrations(id, |record| {
             record.request = Some(Request { to, bandwidth_mib });
             record.last = None;
+            record.keeps_runner = false;
         });
         Ok(Reply::Done)
     }
@@ -170,6 +173,7 @@ impl State {
         if placement.unit.failover == Failover::Automatic {
             self.check_armed(to, epoch)?;
         }
+        let successor = self.successor_on(id, to).cloned();
         // The target's fence never admits a generation again once it has been stopped there.
         let instance = self.instances.get_mut(id).expect("the instance is placed");
         instance.generation = Generation(instance.generation.0 + 1);
@@ -186,6 +190,7 @@ impl State {
             phase: Phase::Checking,
             phase_since: stamp.at,
             started_at: stamp.at,
+            successor,
         };
         self.update_migrations(id, |record| record.current = Some(migration));
         self.record_migration_event(id, MigrationEvent::Started { to: self.nodes[&to].name.clone() });
@@ -235,6 +240,8 @@ impl State {
                     self.invalidate_copy(id, *standby, stamp.attempt);
                 }
             }
+            // The other host's report of the same failure must not end a request that continues.
+            (Phase::Aborting, Report::Failed(_)) if migration.successor.is_some() => {}
             (_, Report::Failed(failure)) if is_source || is_target => self.fail_move(id, failure.clone(), stamp),
             _ => {}
         }
@@ -250,6 +257,9 @@ impl State {
         placement.unit.generation = generation;
         placement.placed_at = stamp.at;
         placement.is_provisional = false;
+        if let Some(successor) = migration.successor.clone() {
+            self.replace_runner(id, successor);
+        }
         self.update_scheduling(id, |record| *record = record.after_placement(to));
         if copy.is_some() {
             self.promote(id, generation, stamp.attempt, succession);
@@ -259,13 +269,25 @@ impl State {
         self.update_migrations(id, |record| *record = Migrations { current: Some(current), ..Migrations::default() });
         self.record_migration_event(id, MigrationEvent::HandedOver { from: self.nodes[&from].name.clone() });
         self.restart_reboot_timeout(from, stamp.at);
+        self.compare_runners(&id.vm);
     }
 
     /// Like [`Self::abort_migration`], and also ends the move of volumes that a user's request has started.
+    ///
+    /// If a new hypervisor may be the cause, only the attempt ends, and the next one keeps the old hypervisor.
     pub(in crate::state) fn fail_move(&mut self, id: &InstanceId, failure: Failure, stamp: Stamp) {
-        let requested = self.migration_request(id).map(|request| request.to);
+        let request = self.migration_request(id);
+        let requested = request.map(|request| request.to);
+        let is_retried = matches!(failure, Failure::Error(_) | Failure::TimedOut)
+            && self
+                .migration(id)
+                .is_some_and(|one| one.successor.is_some() && matches!(one.phase, Phase::Preparing | Phase::Copying));
         self.abort_migration(id, failure, stamp.at);
-        if let Some(standby) = self.standby(id).filter(|standby| Some(standby.node) == requested) {
+        if is_retried {
+            self.update_migrations(id, |record| {
+                *record = Migrations { request, current: record.current.take(), last: None, keeps_runner: true };
+            });
+        } else if let Some(standby) = self.standby(id).filter(|standby| Some(standby.node) == requested) {
             self.release_standby(id, *standby, standby.mode, stamp.attempt);
         }
     }
@@ -297,7 +319,8 @@ impl State {
                 reserved: Resources::default(),
                 ..migration
             });
-            *record = Migrations { request: None, current, last: Some(Outcome::Failed { failure, count, at }) };
+            *record =
+                Migrations { request: None, current, last: Some(Outcome::Failed { failure, count, at }), ..*record };
         });
     }
 

@@ -58,16 +58,38 @@ pub struct Placement {
     /// Whether the node must not start the instance yet, because of its `after` list; see `schedule::placement::start_order`.
     #[serde(default, with = "format::since_7")]
     pub is_held: bool,
+    /// The declared runner, if the guest cannot tell it from its own; see `state::workload::equivalent_runners`.
+    #[serde(default, with = "format::since_9")]
+    pub equivalent_runner: Option<StorePath>,
 }
 
 impl Placement {
     /// Returns whether the placement matches `spec`. Addresses are ignored; they last as long as the placement.
     pub fn matches_spec(&self, id: &InstanceId, spec: &VmSpec) -> bool {
         let unit = spec.unit(id, self.unit.generation, self.unit.failover, self.sizing_level);
-        unit.is_none_or(|unit| VmUnit { addresses: self.unit.addresses.clone(), ..unit } == self.unit)
-            && spec.request(self.sizing_level) == self.request
+        unit.is_none_or(|unit| {
+            VmUnit { addresses: self.unit.addresses.clone(), ..self.keeping_runner(unit) } == self.unit
+        }) && spec.request(self.sizing_level) == self.request
             && spec.constraints() == self.constraints
             && spec.volumes.is_replicated() == self.is_replicated
+    }
+
+    /// Returns whether the guest runs from `runner`, or from an equivalent one.
+    pub fn has_runner(&self, runner: &StorePath) -> bool {
+        self.unit.runner == *runner || self.equivalent_runner.as_ref() == Some(runner)
+    }
+
+    pub fn has_runner_of(&self, spec: &VmSpec) -> bool {
+        spec.runners.get(usize::from(self.unit.instance.replica)).is_some_and(|runner| self.has_runner(runner))
+    }
+
+    /// Returns `unit` with this placement's runner, if the two are equivalent.
+    pub(super) fn keeping_runner(&self, unit: VmUnit) -> VmUnit {
+        if self.equivalent_runner.as_ref() == Some(&unit.runner) {
+            VmUnit { runner: self.unit.runner.clone(), ..unit }
+        } else {
+            unit
+        }
     }
 
     /// Returns whether `unit` is that of this placement. Its disk limits may be newer.
@@ -88,6 +110,9 @@ impl Placement {
         self.keeps_running = was_running && before.unit.runner == self.unit.runner;
         self.is_provisional = before.is_provisional;
         self.is_held = before.is_held;
+        if before.unit.runner == self.unit.runner {
+            self.equivalent_runner.clone_from(&before.equivalent_runner);
+        }
     }
 
     /// Records that the node has applied this generation. Returns whether the placement changed.

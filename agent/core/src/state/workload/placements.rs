@@ -15,6 +15,7 @@ use crate::state::{
     Admission, CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason, Transit,
 };
 use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
+use crate::unit::CrashLoop;
 
 /// A replica that joins another one this soon after their host's boot is placed provisionally.
 const PROVISIONAL_MS: u64 = 10 * 60 * 1000;
@@ -70,6 +71,7 @@ impl State {
         self.check_vcpus(node, request.cpus)?;
         let reason = if before.is_some() { PlacementReason::SpecChanged } else { self.placement_reason(id) };
         let unit = spec.unit(id, generation, failover, sizing_level).expect("every declared replica has a runner");
+        let unit = if let Some(before) = &before { before.keeping_runner(unit) } else { unit };
         let (assigned, unit) = self.with_addresses(&spec, unit)?;
         let mut placement = Placement {
             node,
@@ -93,6 +95,7 @@ impl State {
             is_replicated: spec.volumes.is_replicated(),
             mobility: None,
             is_held: before.is_none() && self.has_start_order(&id.vm),
+            equivalent_runner: None,
         };
         if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
             placement.inherit(before);
@@ -285,6 +288,12 @@ impl State {
         placement.restarts = report.restarts;
         placement.consecutive_exits = report.ends;
         if std::mem::replace(&mut placement.mobility, report.mobility) != report.mobility {
+            self.dirty.instances.insert(report.instance.clone());
+        }
+        // The declared runner may be able to start what this one cannot.
+        let is_failing =
+            report.ends >= CrashLoop::REPORTED_EXITS || report.phase == InstancePhase::Ended(Exit::NotStarted);
+        if is_failing && placement.equivalent_runner.take().is_some() {
             self.dirty.instances.insert(report.instance.clone());
         }
         // While the instance is starting, its previous run may still hold resources.

@@ -121,18 +121,8 @@ impl State {
         let is_rolled_back = known.as_ref().is_some_and(|known| known.phase == RolloutPhase::RolledBack);
         let next = if has_volumes && !is_rolled_back { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
         self.reset_replica_phases(name, next);
-        let last_good = known.map_or_else(|| before.spec.clone(), |known| known.last_good);
-        let is_restarted = |(id, instance): (&InstanceId, &Instance)| {
-            let runner = vm.spec.runners.get(usize::from(id.replica));
-            let placement = instance.placement.as_ref().filter(|placement| !placement.stopping);
-            placement.is_some_and(|placement| {
-                // An instance that grows may have to move.
-                let grows = !vm.spec.request(placement.sizing_level).fits_in(placement.reserved);
-                let is_same = runner == Some(&placement.unit.runner) && vm.spec.constraints() == placement.constraints;
-                runner.is_some() && (grows || !is_same || vm.spec.volumes.is_replicated() != placement.is_replicated)
-            })
-        };
-        if !vm.running || !self.instances_of(name).any(is_restarted) {
+        let last_good = known.map_or_else(|| self.with_running_runners(name, &before.spec), |known| known.last_good);
+        if !vm.running || !self.restarts_instances(name, &vm.spec) {
             if last_good.runners != vm.spec.runners {
                 self.set_previous_spec(name, &last_good);
             }
@@ -149,6 +139,20 @@ impl State {
         if phase == RolloutPhase::Progressing {
             self.record_rollout_event(name, RolloutEvent::Started);
         }
+        self.compare_runners(name);
+    }
+
+    /// Returns whether any running instance of a VM may have to restart for `spec`.
+    pub(super) fn restarts_instances(&self, name: &VmName, spec: &VmSpec) -> bool {
+        self.instances_of(name).any(|(id, instance)| {
+            let placement = instance.placement.as_ref().filter(|placement| !placement.stopping);
+            placement.zip(spec.runners.get(usize::from(id.replica))).is_some_and(|(placement, runner)| {
+                // An instance that grows may have to move.
+                let grows = !spec.request(placement.sizing_level).fits_in(placement.reserved);
+                let is_same = placement.has_runner(runner) && spec.constraints() == placement.constraints;
+                grows || !is_same || spec.volumes.is_replicated() != placement.is_replicated
+            })
+        })
     }
 
     /// Keeps a VM's rollout if the new spec is the same release, and returns whether it did. So a release that has
@@ -303,7 +307,7 @@ impl State {
         }
     }
 
-    fn finish_rollout(&mut self, name: &VmName) {
+    pub(super) fn finish_rollout(&mut self, name: &VmName) {
         let Some(finished) = self.rollouts.remove(name) else { return };
         let Some(vm) = self.vm(name) else { return };
         self.dirty.rollouts.insert(name.clone());
@@ -338,9 +342,9 @@ impl State {
     fn begin_replica_update(&mut self, id: &InstanceId, at: Timestamp) {
         let Some(vm) = self.vm(&id.vm) else { return };
         let Some(rollout) = self.rollouts.get(&id.vm) else { return };
-        let runner = rollout.target_of(&vm.spec, id.replica).runners.get(usize::from(id.replica));
+        let target = rollout.target_of(&vm.spec, id.replica);
         let placement = self.placement(id);
-        let same_runner = placement.filter(|placement| Some(&placement.unit.runner) == runner);
+        let same_runner = placement.filter(|placement| placement.has_runner_of(target));
         let prior_restarts = same_runner.map_or(0, |placement| placement.restarts);
         let start = UpdateStart { at, prior_restarts, was_placed: placement.is_some() };
         self.set_replica_phase(id, ReplicaPhase::Updating(start));

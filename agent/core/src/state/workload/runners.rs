@@ -59,6 +59,11 @@ impl UndeclaredRunners {
 }
 
 impl State {
+    /// Returns the runner of an instance's next placement.
+    pub fn desired_runner(&self, id: &InstanceId) -> Option<StorePath> {
+        self.desired_spec(id)?.runners.get(usize::from(id.replica)).cloned()
+    }
+
     /// Returns the VM that declares `runner`, still runs it, or can be rolled back to it.
     pub fn vm_of_runner(&self, runner: &StorePath) -> Option<&VmName> {
         let replaced = || self.rollouts.iter().find(|(_, rollout)| rollout.last_good.runners.contains(runner));

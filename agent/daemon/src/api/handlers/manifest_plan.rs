@@ -13,8 +13,8 @@ use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::manifests::parse_manifest;
-use super::what_if::forecast_of;
-use crate::api::view::{manifest_plan, upgrade};
+use super::what_if::{forecast_of, read_images};
+use crate::api::view::{manifest_plan, unknowns, upgrade};
 use crate::api::{Service, in_background, refusal_status};
 
 impl Service {
@@ -37,7 +37,10 @@ pub(crate) fn manifest_changes(
     manifest: &Manifest,
 ) -> Result<proto::PlanReply, Status> {
     let declared = plan::plan(state, manifest).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
-    let (planned, unknown) = manifest_plan::complete(forecast_of(state, raft_status), manifest, declared);
+    let (images, uncompared) = read_images(state, manifest);
+    let (planned, mut unknown) =
+        manifest_plan::complete(forecast_of(state, raft_status).with_images(images), manifest, declared);
+    unknown.extend(unknowns::of_images(&uncompared));
     let settings = state.settings_diff(manifest).iter().map(ToString::to_string).collect();
     let is_unchanged = |id: &InstanceId| planned.binary_search_by(|change| change.instance.cmp(id)).is_err();
     let unchanged = u32::try_from(manifest.instances().filter(is_unchanged).count()).unwrap_or(u32::MAX);

@@ -69,12 +69,19 @@ fn instance_runners(state: &State, node: NodeId, kept: &Kept) -> Vec<proto::Inst
         let replica = usize::from(id.replica);
         let previous = state.rollout(&id.vm).and_then(|rollout| rollout.last_good.runners.get(replica));
         let placed = placement.map(|placement| &placement.unit.runner);
-        let runners: BTreeSet<_> = vm.spec.runners.get(replica).into_iter().chain(previous).chain(placed).collect();
+        let arriving = state.migration(id).and_then(|migration| migration.successor.as_ref());
+        // Only a migration that falls back to the old hypervisor needs a runner that has a successor.
+        let continued = state.successor_runner(id).or(placed);
+        let runners: BTreeSet<_> =
+            vm.spec.runners.get(replica).into_iter().chain(previous).chain(placed).chain(arriving).collect();
+        let uncompared = placement.filter(|placed| placed.node == node).and_then(|_| state.uncompared_runner(id));
         listed.extend(runners.into_iter().map(|runner| proto::InstanceRunner {
             instance: id.to_string(),
             runner: runner.to_string(),
-            is_wanted: is_wanted && (spec.runners.get(replica) == Some(runner) || placed == Some(runner)),
+            is_wanted: (is_wanted && (spec.runners.get(replica) == Some(runner) || continued == Some(runner)))
+                || uncompared.as_ref() == Some(runner),
             is_unavailable: state.hosts_without(runner).contains(&node),
+            has_successor: placed == Some(runner) && continued != placed,
             is_down: desired.is_some() && !is_running,
         }));
     }

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_cluster::server::{RaftStatus, now};
-use blixard_core::command::NodeInfo;
+use blixard_core::command::{ImageDigests, NodeInfo};
 use blixard_core::limits;
+use blixard_core::manifest::Manifest;
 use blixard_core::predict::forecast::{Drain, Forecast, ForecastError, drain_plan};
 use blixard_core::schedule::{Relocation, breaks_quorum, rebalance};
 use blixard_core::state::State;
 use blixard_core::types::{NodeName, NodeRole, Resources};
+use blixard_host::runner::Runner;
 use blixard_proto::api as proto;
 use blixard_proto::api::what_if_request::Change;
 use tonic::Status;
@@ -52,11 +54,27 @@ pub(crate) fn forecast_of(state: &State, raft_status: &RaftStatus) -> Forecast {
     Forecast::new(state.clone(), raft_status.applied, now())
 }
 
+/// Reads the new runners of the guests from disk images. Returns their digests, and the instances whose runners are absent.
+pub(super) fn read_images(state: &State, manifest: &Manifest) -> (ImageDigests, BTreeSet<String>) {
+    let mut digests = ImageDigests::new();
+    let mut absent = BTreeSet::new();
+    for id in manifest.instances() {
+        let path = &manifest.vms[&id.vm].runners[usize::from(id.replica)];
+        if state.image_guest(&id).is_some_and(|(placement, _)| !placement.has_runner(path)) {
+            let runner = Runner::of(path);
+            digests.extend(runner.image_digest().map(|digest| (path.clone(), digest)));
+            absent.extend((!runner.is_runnable()).then(|| id.to_string()));
+        }
+    }
+    (digests, absent)
+}
+
 fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<proto::WhatIfReply, Status> {
     let mut future = forecast_of(state, raft_status);
     let mut voters = survival::voters(state, raft_status);
     let mut is_frozen = false;
     let mut unchecked_needs = BTreeSet::new();
+    let mut uncompared = None;
     let mut warnings = Vec::new();
     match change {
         Change::Lose(proto::HostNames { names }) => {
@@ -86,7 +104,11 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
             voters = future.state().servers().map(|(node, _)| *node).collect();
         }
         Change::Apply(manifest) => {
-            unchecked_needs = future.apply(parse_manifest(&manifest.json)?).map_err(failure)?;
+            let manifest = parse_manifest(&manifest.json)?;
+            let (images, absent) = read_images(state, &manifest);
+            uncompared = unknowns::of_images(&absent);
+            future = future.with_images(images);
+            unchecked_needs = future.apply(manifest).map_err(failure)?;
         }
     }
     future.settle().map_err(failure)?;
@@ -101,7 +123,7 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
     }
     let assumed = unknowns::of_manifest(state, after, &unchecked_needs);
     survival.unknown.extend(assumed.iter().cloned());
-    let unknown = [starts.lines(), assumed].concat();
+    let unknown = [starts.lines(), assumed, Vec::from_iter(uncompared)].concat();
     if is_frozen {
         plan = forecast::while_frozen(state, plan);
     }

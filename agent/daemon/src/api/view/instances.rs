@@ -50,6 +50,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         }
         migrations::show(state, relays, id, &mut shown);
         page.problems.extend(migrations::problem(state, id, server::now()));
+        page.problems.extend(migrations::show_outdated_hypervisor(state, id, &mut shown));
         page.problems.extend(health::problem(&shown, inner, problem_of(&shown)));
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
@@ -161,6 +162,13 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         // A migration takes a generation before the placement does.
         generation: placement.map_or(inner.generation, |placement| placement.unit.generation).0,
         runner: runner.or_else(declared).unwrap_or_default(),
+        successor_runner: state
+            .uncompared_runner(id)
+            .as_ref()
+            .or(state.successor_runner(id))
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        outdated_hypervisor: None,
         addresses: addresses::of(inner).map(|ip| ip.to_string()).collect(),
         // These two come from the report of the instance's host.
         guest_addresses: Vec::new(),

@@ -95,6 +95,9 @@ impl Outcomes<'_> {
             (Some(was), Some(is)) if was.unit.failover != is.unit.failover => {
                 (PlannedAction::Restart, format!("failover becomes {}", is.unit.failover))
             }
+            (Some(was), Some(is)) if change.action == PlannedAction::Restart && was.unit.runner == is.unit.runner => {
+                (PlannedAction::Update, "its guest sees no change, and keeps running".to_owned())
+            }
             (Some(_), Some(_)) => match self.new_violation(id) {
                 Some(rule) => (PlannedAction::Hold, format!("it cannot move, although its host {rule}")),
                 None => return Some(change),

@@ -77,6 +77,24 @@ pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<
     Some(Problem::new(ProblemCode::MigrationStuck, Subject::Instance(&id.to_string()), message, hint))
 }
 
+/// Marks an instance that still runs on the hypervisor of an earlier runner, and returns its notice.
+pub(super) fn show_outdated_hypervisor(state: &State, id: &InstanceId, shown: &mut proto::Instance) -> Option<Problem> {
+    let placement = state.observed_placement(id).filter(|_| state.has_outdated_hypervisor(id))?;
+    let can_migrate = blocked_reason(state, id).is_none()
+        && live_mode(state, id, LiveMode::Auto) != LiveMode::Never
+        && !state.runs_everywhere(&id.vm)
+        && state.alive_nodes().any(|node| {
+            node != placement.node
+                && state.nodes()[&node].availability == Availability::Active
+                && target_reason(state, id, node).is_none()
+        });
+    shown.outdated_hypervisor = Some(proto::OutdatedHypervisor { can_migrate });
+    let migrate = if can_migrate { "`blixard vm move --outdated` to migrate it live, or " } else { "" };
+    let message = format!("{id} still runs on the QEMU of an earlier configuration");
+    let hint = format!("run {migrate}`blixard vm restart {id}`");
+    Some(Problem::new(ProblemCode::HypervisorOutdated, Subject::Instance(&id.to_string()), message, hint))
+}
+
 /// Returns whether a running instance would migrate live, and why not.
 pub(super) fn explained(state: &State, id: &InstanceId) -> String {
     let Some(placement) = state.running_placement(id) else { return String::new() };

@@ -3,7 +3,7 @@
 //! A plan names every instance that the operation stops, and every volume that it abandons. Where instances end up is the
 //! result of a forecast; this module only describes it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::command::Command;
@@ -58,11 +58,15 @@ pub fn of_command(
         departures: Vec::new(),
         down: BTreeSet::new(),
         noted: BTreeSet::new(),
+        next_standbys: BTreeMap::new(),
         unknowns: Unknowns::as_of(state),
     };
     if let Some(drain) = drain_of(state, raft_status, command, drains) {
         let predicted = drain_plan(start, &drain).map_err(failure)?;
         live_migration::check_drain(&predicted, drains.requested)?;
+        if let DrainKind::Remove(node) = drain.kind {
+            planner.next_standbys = copies::next_standbys(state, predicted.future.state(), node);
+        }
         planner.departures = predicted.departures;
         planner.down = predicted.down;
         if !predicted.unplanned.is_empty() {
@@ -157,6 +161,8 @@ struct Planner<'a> {
     noted: BTreeSet<VmName>,
     /// The VMs whose downtime the operation needs to have accepted.
     down: BTreeSet<VmName>,
+    /// The nodes that get the copies of a node before it is removed.
+    next_standbys: BTreeMap<InstanceId, NodeId>,
     unknowns: Unknowns,
 }
 
@@ -172,7 +178,7 @@ impl Planner<'_> {
         let returns = availability == Availability::Rebooting && !is_cordoned;
         let until = if returns { format!("until {host} has rebooted") } else { format!("until {host} is uncordoned") };
         self.evacuate(node, &until);
-        self.lose_standbys(node, &until);
+        self.lose_standbys(node, &if returns { until } else { format!("{until} or another host has a copy") });
         self.await_tasks(node);
         if !state.is_alive(node) {
             self.plan.warnings.push(format!("{host} is unreachable, so it cannot be drained until it returns"));
@@ -368,8 +374,7 @@ impl Planner<'_> {
     /// Names the hosts that cannot fetch an instance's runner, which an operator can fix before the drain.
     fn runner_hint(&self, id: &InstanceId) -> String {
         let state = self.state;
-        let runner = state.desired_spec(id).and_then(|spec| spec.runners.get(usize::from(id.replica)).cloned());
-        let Some(runner) = runner else { return String::new() };
+        let Some(runner) = state.desired_runner(id) else { return String::new() };
         let mut lacking: Vec<_> = state.hosts_without(&runner).iter().copied().collect();
         lacking.retain(|node| state.runner_inventory(*node).is_none_or(|inventory| !inventory.lacks_bridge(&runner)));
         if lacking.is_empty() {

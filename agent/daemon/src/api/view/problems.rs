@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::command::VolumeDirectory;
+use blixard_core::schedule::awaited_copies;
 use blixard_core::state::{Divergence, EpochPhase, Node, State};
 use blixard_core::types::{Availability, NodeId};
 use blixard_host::shared_storage::identity;
@@ -93,7 +94,14 @@ fn pending_transitions(state: &State, node: &proto::Node) -> impl Iterator<Item 
     let name = &node.name;
     let problem = |code, what, hint| Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint);
     let removal = node.leaving.then(|| {
-        let hint = format!("wait for its VMs to move; `blixard node show {name}` lists them");
+        let copied = awaited_copies(state, NodeId(node.id))
+            .find_map(|id| state.previous_standby(id).and(Some((id, state.standby(id)?.node))));
+        let hint = match copied.map(|(id, next)| (id, state.name_of(next))) {
+            Some((id, next)) => format!(
+                "wait for the copy of {id} on {next}, or run `blixard node cordon {next}` to proceed without it"
+            ),
+            None => format!("wait for its VMs to move; `blixard node show {name}` lists them"),
+        };
         problem(ProblemCode::HostRemovalPending, "is being removed", hint)
     });
     let reboot = maintenance::pending_reboot(state, NodeId(node.id));

@@ -3,7 +3,7 @@
 use blixard_core::command::RunnerPresence;
 use blixard_core::schedule::{Capacity, Clock, RolloutWait, UnfitReason, rollout_wait};
 use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
-use blixard_core::types::{InstanceId, VmName};
+use blixard_core::types::{InstanceId, StorePath, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::RolloutPhase as ShownPhase;
@@ -57,7 +57,12 @@ fn shown_phase(phase: RolloutPhase) -> ShownPhase {
 fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<String>) {
     let explain = |id| Some(format!("see `blixard explain {id}`"));
     match wait {
-        RolloutWait::Ready(id) => describe_fetch(state, id).unwrap_or_else(|| (format!("{id} to become ready"), None)),
+        RolloutWait::Ready(id) => state
+            .desired_runner(id)
+            .and_then(|runner| describe_fetch(state, id, runner))
+            .unwrap_or_else(|| (format!("{id} to become ready"), None)),
+        RolloutWait::Comparison(id, runner) => describe_fetch(state, id, runner.clone())
+            .unwrap_or_else(|| (format!("the host of {id} to examine its new runner"), None)),
         RolloutWait::Slot(_, node) => (format!("other updates on {}", state.name_of(*node)), None),
         RolloutWait::Probation => ("the end of the probation".to_owned(), None),
         RolloutWait::Budget(_, shortfall) => {
@@ -83,9 +88,8 @@ fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<S
 }
 
 /// Like [`describe`], for an instance whose host lacks the runner of its update.
-fn describe_fetch(state: &State, id: &InstanceId) -> Option<(String, Option<String>)> {
+fn describe_fetch(state: &State, id: &InstanceId, runner: StorePath) -> Option<(String, Option<String>)> {
     let node = state.running_placement(id)?.node;
-    let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
     let host = state.name_of(node);
     let hint = match state.runner_presence(node, &runner) {
         RunnerPresence::Unavailable => Some(UnfitReason::NoRunner(runner).remedy(id, &host)),

@@ -77,6 +77,12 @@ pub fn of_manifest(before: &State, after: &State, unchecked: &BTreeSet<Need>) ->
     assumed("have", &needs).into_iter().chain(assumed("have or can fetch the runners of", &vms)).collect()
 }
 
+/// Returns what a forecast assumes about the guests from disk images whose new runners this host lacks.
+pub fn of_images(instances: &BTreeSet<String>) -> Option<String> {
+    (!instances.is_empty())
+        .then(|| format!("whether {} must restart; copy the new runners to this host to find out", list(instances)))
+}
+
 fn list(names: &BTreeSet<String>) -> String {
     let shown: Vec<_> = names.iter().take(MAX_NAMES).map(String::as_str).collect();
     match names.len() - shown.len() {

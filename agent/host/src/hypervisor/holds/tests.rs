@@ -88,7 +88,7 @@ fn perform(step: Step, holds: Holds<'_>, qemu: &mut Qemu) -> io::Result<()> {
         }
         Step::RecordMigration => drop(File::create(holds.file(Hold::Migration).unwrap())?),
         Step::Release(hold @ (Hold::Mirror | Hold::Migration)) => {
-            _ = holds.apply_without(hold, qemu.execution, qemu)?;
+            _ = holds.apply_without(hold, qemu)?;
         }
         Step::Release(hold) => {
             qemu.is_disk_full &= hold != Hold::Disk;

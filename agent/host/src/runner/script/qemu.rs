@@ -85,6 +85,11 @@ impl QemuScript {
         Some(Self { script, path, program_end, arguments })
     }
 
+    /// Returns the path of QEMU.
+    pub fn program(&self) -> &str {
+        self.script.text[..self.program_end].rsplit(char::is_whitespace).next().unwrap_or_default()
+    }
+
     /// Returns QEMU's major version, if the name of its store path ends with a version.
     fn major_version(&self) -> Option<u64> {
         let (package, _) = self.script.text[self.script.command_at..self.program_end].rsplit_once("/bin/")?;

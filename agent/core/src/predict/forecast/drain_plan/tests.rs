@@ -3,7 +3,8 @@ use serde_json::json;
 use super::*;
 use crate::command::InstancePhase;
 use crate::manifest::VmSpec;
-use crate::state::tests::{Fixture, id, ruled, vm};
+use crate::replication::CopyReport;
+use crate::state::tests::{DB, Fixture, db, id, ruled, vm};
 
 fn large<'a>(name: &'a str, priority: &str, host: &str) -> (&'a str, VmSpec) {
     let spec = VmSpec { vcpus: 3, priority: priority.parse().unwrap(), ..vm(name, 1) };
@@ -89,4 +90,28 @@ fn a_reboot_that_takes_too_long_to_predict_is_planned_for_its_first_hosts() {
     let plan = drain_plan(&fixture.forecast().with_work_limit(30), &reboot).unwrap();
     assert_eq!(plan.departures[0].drained, NodeId(2));
     assert_eq!(plan.unplanned.last(), Some(&NodeId(1)));
+}
+
+#[test]
+fn no_migration_is_planned_from_an_unreachable_host_or_to_one_that_cannot_fetch_the_runner() {
+    for spec in [vm("db", 1), db(2)] {
+        let migrates = |change: &dyn Fn(&mut Fixture)| {
+            let mut fixture = Fixture::with_mobile_db(2, &spec);
+            change(&mut fixture);
+            matches!(fixture.drain_outcomes(1, DrainedVolumes::Stay)[0].1, DrainOutcome::Migrates(_))
+        };
+        assert!(migrates(&|_| {}));
+        assert!(!migrates(&|fixture| fixture.set_alive(1, false)));
+        assert!(!migrates(&|fixture| fixture.lack_runners(2, &spec.runners)));
+    }
+}
+
+#[test]
+fn a_migration_completes_although_the_copy_is_still_sealed_from_a_start() {
+    let mut fixture = Fixture::with_mobile_db(2, &db(2));
+    fixture.report_copy(2, CopyReport::Sealed);
+    fixture.migrate(DB, 2);
+    let mut future = fixture.forecast();
+    future.settle().unwrap();
+    assert_eq!(future.state().placement(&id(DB)).unwrap().node, NodeId(2));
 }

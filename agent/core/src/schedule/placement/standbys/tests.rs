@@ -7,9 +7,9 @@ use crate::predict::plan::{PlannedAction, plan};
 use crate::reconcile::should_reboot;
 use crate::replication::{CopyReport, CopyState};
 use crate::schedule::maintenance::reboots;
-use crate::schedule::{DrainWait, DrainWaits, Pass};
+use crate::schedule::{DrainWait, DrainWaits};
 use crate::state::tests::{Fixture, NEXT_BOOT, db, id, manifest, node_info, register, vm};
-use crate::types::{Availability, Failover, NodeId, Resources, Timestamp};
+use crate::types::{Availability, Failover, NodeId, Resources};
 use crate::unit::Observed;
 
 /// Returns three servers of which only two have capacity, with `db-0` on the first and its copy on the second.
@@ -321,46 +321,4 @@ fn a_copy_that_a_former_standby_has_set_aside_does_not_keep_it_from_being_chosen
         fixture.start_db(&db(2));
         assert_eq!(fixture.state.standby(&id("db-0")).is_some(), is_chosen, "{name}");
     }
-}
-
-/// Returns whether a leader that has watched the cluster for this long replaces a standby.
-fn is_replaced_after(fixture: &Fixture, seconds: u64) -> bool {
-    let mut pass = Pass::at(fixture.later());
-    assert_eq!(pass.decide(&fixture.state, usize::MAX), []);
-    let is_repeated = pass.has_postponed_move();
-    pass.restart(Timestamp(fixture.later().0 + seconds * 1000).into());
-    is_repeated && matches!(pass.decide(&fixture.state, usize::MAX)[..], [Command::DecideStandby { .. }])
-}
-
-#[test]
-fn a_standby_that_cannot_run_its_instance_is_replaced_after_its_timeout_unless_it_reboots() {
-    let mut fixture = Fixture::with_replica(3);
-    fixture.set_node(2, Availability::Cordoned);
-    assert_eq!([299, 300].map(|seconds| is_replaced_after(&fixture, seconds)), [false, true]);
-    fixture.set_node(2, Availability::Active);
-    fixture.set_node(2, Availability::Rebooting);
-    assert!(!is_replaced_after(&fixture, 3600));
-    fixture.set_node(2, Availability::Active);
-    fixture.propose(register(2, NodeInfo { is_disk_full: true, ..node_info() }));
-    assert!(is_replaced_after(&fixture, 300));
-    fixture.set_alive(1, false);
-    assert!(!is_replaced_after(&fixture, 300), "it has the only reachable copy");
-}
-
-#[test]
-fn a_drain_goes_past_a_drained_standby_which_keeps_its_copy_meanwhile() {
-    let mut fixture = Fixture::with_replica(3);
-    fixture.set_node(2, Availability::Draining);
-    assert_eq!(fixture.drain_outcomes(1, DrainedVolumes::Stay)[0].1, DrainOutcome::MovesWithVolumes(NodeId(3)));
-    fixture.set_node(1, Availability::Draining);
-    assert_eq!(drain_wait(&fixture), Some(DrainWait::Copy));
-    fixture.settle();
-    assert_eq!(
-        fixture.state.previous_standby(&id("db-0")).map(|old| (old.node, old.copy)),
-        Some((NodeId(2), CopyState::InSync))
-    );
-    fixture.report_copy(1, CopyReport::InSync);
-    fixture.settle();
-    fixture.stop_and_seal();
-    assert_eq!(fixture.node_of("db-0"), Some(3));
 }

@@ -214,7 +214,6 @@ fn neither_host_of_a_failover_is_removed_by_mistake() {
 fn a_standby_that_is_removed_is_replaced() {
     let mut fixture = Fixture::with_replica(3);
     assert_eq!(remove(&mut fixture, 2, false), Reply::Done);
-    fixture.settle();
     assert_eq!(fixture.decide(Command::ForgetNode { node: NodeId(2) }), Reply::Done);
     assert_eq!(order(&fixture, 1), None);
     fixture.settle();

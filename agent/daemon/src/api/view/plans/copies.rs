@@ -1,12 +1,24 @@
 //! The parts of plans that concern the copies of volumes.
 
+use std::collections::BTreeMap;
+
 use blixard_core::predict::forecast::{Departure, DrainOutcome};
 use blixard_core::replication::CopyMode;
+use blixard_core::state::{GUARDED_REMOVAL_SINCE, State};
 use blixard_core::types::{Hypervisor, InstanceId, NodeId, Timestamp};
 use blixard_proto::state::copy_date;
 
 use super::super::standbys::accept_command;
 use super::{MOVE, Planner, START, host_of};
+
+/// Returns the new standby of each instance that stays protected while its standby `node` is removed.
+pub(super) fn next_standbys(before: &State, after: &State, node: NodeId) -> BTreeMap<InstanceId, NodeId> {
+    let is_guarded = before.level() >= Some(GUARDED_REMOVAL_SINCE) && before.is_alive(node);
+    let protected = before
+        .copies_on(node)
+        .filter(|id| is_guarded && before.standby_on(id, node).is_some_and(|own| own.copy.is_current()));
+    protected.filter_map(|id| Some((id.clone(), after.standby(id)?.node))).filter(|(_, next)| *next != node).collect()
+}
 
 impl Planner<'_> {
     pub(super) fn move_with_volumes(&mut self, id: &InstanceId, to: NodeId) {
@@ -93,8 +105,18 @@ impl Planner<'_> {
         let host = self.state.name_of(node);
         for id in state.copies_on(node) {
             let Some(standby) = state.standby_on(id, node) else { continue };
+            if let Some(next) = self.next_standbys.get(id).map(|next| state.name_of(*next)) {
+                self.plan.notes.push(format!("{host} stays the standby of {id} until the copy on {next} is in sync"));
+                continue;
+            }
+            let is_sole = state.is_alive(node) && state.sole_copies_on(node).any(|sole| sole == id);
+            self.plan.destructive |= is_sole;
             let is_spare = state.previous_standby(id).is_some_and(|previous| previous.node != node);
-            self.plan.warnings.push(if standby.mode == CopyMode::Move || is_spare {
+            self.plan.warnings.push(if is_sole {
+                format!("{host} has the only reachable copy of {id}, which cannot start without it")
+            } else if is_spare && standby.handover.is_none() {
+                format!("{host} is becoming the standby of {id}, and has no complete copy yet")
+            } else if standby.mode == CopyMode::Move || is_spare {
                 format!("{host} is the target of the move of {id}, which cannot complete")
             } else {
                 format!("{host} is the standby of {id}, which cannot fail over {until}")

@@ -1,5 +1,6 @@
 //! The parts of plans that concern live migrations.
 
+use blixard_core::command::RunnerPresence;
 use blixard_core::migration::BlockedReason;
 use blixard_core::predict::forecast::{Departure, DrainOutcome};
 use blixard_core::schedule::DrainWait;
@@ -60,6 +61,11 @@ impl Planner<'_> {
         let state = self.state;
         let is_copied = state.standby_on(id, to).is_some_and(|standby| standby.copy.is_current());
         let after = if state.volumes_on(id).is_some() && !is_copied { " after its volumes are copied" } else { "" };
-        format!("migrates live to {}{after}", state.name_of(to))
+        let presence = state
+            .placement(id)
+            .map(|placement| state.runner_presence(to, state.successor_on(id, to).unwrap_or(&placement.unit.runner)));
+        let condition =
+            if presence == Some(RunnerPresence::Absent) { ", if that host can fetch its runner" } else { "" };
+        format!("migrates live to {}{after}{condition}", state.name_of(to))
     }
 }
