@@ -57,6 +57,7 @@ class Ledger:
         self.faults: list[str] = []
         self._records = Records()
         self._rewind: tuple[Records, int] | None = None
+        self._is_rewind_optional = False
         self._longest_stall = 0.0
         self._changed = threading.Condition()  # guards all of the above
         self._is_always_busy, self._is_awaited = is_always_busy, threading.Event()
@@ -121,6 +122,19 @@ class Ledger:
         with self._changed:
             self._rewind = earliest, latest.issued
 
+    def allow_rewind(self, earliest: Records, latest: Records) -> None:
+        """Like `expect_rewind`, for at most one run until `end_rewind`. A fault may keep a restore from taking effect."""
+        with self._changed:
+            self.expect_rewind(earliest, latest)
+            self._is_rewind_optional = True
+
+    def end_rewind(self) -> bool:
+        """Returns whether the rewind has taken place."""
+        with self._changed:
+            is_rewound = self._rewind is None
+            self._rewind, self._is_rewind_optional = None, False
+            return is_rewound
+
     def _accept(self, listeners: dict[socket.socket, str]) -> None:
         serving: threading.Thread | None = None
         while True:
@@ -147,7 +161,7 @@ class Ledger:
     def _compare(self, run: Run, found: tuple[int, ...]) -> None:
         with self._changed:
             start = f"at start {len(self.runs)}, on {run.host}"
-            if self._rewind:
+            if self._rewind and (not self._is_rewind_optional or self._records.compare(found)):
                 (earliest, latest), self._rewind = self._rewind, None
                 last = max(number for number in (0, *found) if number != DAMAGED)
                 if last > latest:
