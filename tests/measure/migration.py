@@ -9,19 +9,6 @@ from functools import partial
 
 ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "7"))
 WORKLOAD = "yes | head -c 4m > /a; while :; do dd if=/a of=/b bs=1M conv=notrunc 2> /dev/null; sleep 0.1; done\n"
-MANAGED = "/var/lib/blixard/vms/cache-0"
-
-
-def add_runners(host):
-    """Returns the runner of the cluster's guest, and that of the other."""
-    data = host.succeed("head -c 768M < <(yes) > /var/tmp/data && nix-store --add /var/tmp/data && rm /var/tmp/data").strip()
-    arguments = f"-device loader,file={data},addr=0x8000000,force-raw=on {OBSERVED}"
-    console = "socket,id=stdio,path=console.sock,server=on,wait=off,logfile=console.log"
-    edits = (f"/BLIXARD_INCOMING/d; s/-m 128M/-m 1024M/; s|-chardev socket,id=rig,[^ ]*|{arguments}|; "
-             f"s|stdio,id=stdio,signal=off|{console}|")
-    change = f"sed -i '{edits}' bin/microvm-run"
-    managed = add_changed_runner(host, host.succeed("ls -d /nix/store/*-microvm-qemu-cache-0").strip(), change)
-    return managed, add_changed_runner(host, managed, "sed -i s/cache-0/by-hand/g bin/*")
 
 
 def compare(pause_gate):
@@ -40,18 +27,7 @@ def compare(pause_gate):
     report.ratio("the total time", totals, gate=1.3, goal=1.3)
 
 
-start_cluster()
-workers = [delta, epsilon]
-((managed, unmanaged),) = {add_runners(host) for host in workers}
-for server in servers:
-    alpha.succeed(f"blixard node cordon {server.name}")
-spec = manifest(alpha)["vms"]["web"] | {"runners": [managed], "memoryMiB": 1024, "memoryOverheadMiB": 1024}
-apply(alpha, manifest(alpha) | {"vms": {"cache": spec}})
-if wait_for_vm(workers, "cache-0") is epsilon:
-    workers.reverse()
-start_by_hand(unmanaged, workers[0])
-for directory in (MANAGED, UNMANAGED):
-    workers[0].wait_until_succeeds(f"grep 'built-in shell' {directory}/console.log", timeout=MAX_WAIT)
+workers, unmanaged = start_twin_guests(memory_mib=1024, data_mib=768)
 
 # QEMU has next to nothing to send during this pause, so a ratio would compare the handover with almost nothing.
 print("an idle guest, on a link without a limit")

@@ -8,6 +8,7 @@ from qmp import Monitor
 servers = [alpha, beta, gamma]
 IDLE = {"microvm-run": "#!/bin/sh\nexec sleep infinity\n", "microvm-shutdown": "#!/bin/sh\nkill $MAINPID\n"}
 ROUND_TIMEOUT = 120
+MANAGED = "/var/lib/blixard/vms/cache-0"
 # A guest that is migrated by hand has this directory, this port, and Blixard's default limits.
 UNMANAGED = "/run/by-hand"
 PORT = 4444
@@ -53,6 +54,35 @@ def start_cluster():
 def start_by_hand(runner, host, arguments=""):
     host.succeed(f"{runner}/bin/tap-up && install -d -o blixard-vm {UNMANAGED} && systemd-run --collect --unit=by-hand "
                  f"--uid=blixard-vm --gid=kvm --working-directory={UNMANAGED} {runner}/bin/microvm-run {arguments}")
+
+
+def add_twin_runners(host, memory_mib, data_mib):
+    """Returns the runner of the cluster's guest, and that of the other."""
+    data = host.succeed(f"cd /var/tmp; head -c {data_mib}M < <(yes) > data && nix-store --add data && rm data").strip()
+    arguments = f"-device loader,file={data},addr=0x8000000,force-raw=on {OBSERVED}"
+    console = "socket,id=stdio,path=console.sock,server=on,wait=off,logfile=console.log"
+    edits = (f"/BLIXARD_INCOMING/d; s/-m 128M/-m {memory_mib}M/; s|-chardev socket,id=rig,[^ ]*|{arguments}|; "
+             f"s|stdio,id=stdio,signal=off|{console}|")
+    change = f"sed -i '{edits}' bin/microvm-run"
+    managed = add_changed_runner(host, host.succeed("ls -d /nix/store/*-microvm-qemu-cache-0").strip(), change)
+    return managed, add_changed_runner(host, managed, "sed -i s/cache-0/by-hand/g bin/*")
+
+
+def start_twin_guests(memory_mib, data_mib):
+    """Returns the workers, of which the first runs both guests, and the runner of the one that is migrated by hand."""
+    start_cluster()
+    workers = [delta, epsilon]
+    ((managed, unmanaged),) = {add_twin_runners(host, memory_mib, data_mib) for host in workers}
+    for server in servers:
+        alpha.succeed(f"blixard node cordon {server.name}")
+    spec = manifest(alpha)["vms"]["web"] | {"runners": [managed], "memoryMiB": memory_mib, "memoryOverheadMiB": 1024}
+    apply(alpha, manifest(alpha) | {"vms": {"cache": spec}})
+    if wait_for_vm(workers, "cache-0") is epsilon:
+        workers.reverse()
+    start_by_hand(unmanaged, workers[0])
+    for directory in (MANAGED, UNMANAGED):
+        workers[0].wait_until_succeeds(f"grep 'built-in shell' {directory}/console.log", timeout=MAX_WAIT)
+    return workers, unmanaged
 
 
 def monitor(host, directory):
