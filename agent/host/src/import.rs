@@ -172,10 +172,14 @@ impl PreparedImport {
         let Self { target, file, volumes, instance, owner, .. } = &self;
         let failed = |source| ImportError::Write { path: target.clone(), source };
         let staged = Staged::create(volumes, instance, owner).map_err(ImportError::Volumes)?;
-        let path = staged.path().join(target.file_name().expect("the target is a file"));
+        let image = target.file_name().expect("the target is a file");
+        let path = staged.path().join(image);
         fchown(file, Some(owner.uid), Some(owner.gid)).and_then(|()| file.sync_all()).map_err(failed)?;
         seed::link(file, &path).map_err(failed)?;
-        staged.carry_over().and_then(|()| staged.seal(|_| {})).map_err(ImportError::Volumes)?;
+        staged
+            .carry_over()
+            .and_then(|()| staged.seal(|note| note.retire(&image.to_string_lossy())))
+            .map_err(ImportError::Volumes)?;
         // The agent writes the instance's file before a start, and the launcher waits for this lock.
         let _lock = volumes.lock(FlockOperation::LockExclusive).map_err(failed)?;
         if run_dir.vm(instance).exists() {

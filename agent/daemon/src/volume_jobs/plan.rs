@@ -9,6 +9,7 @@ pub fn planning(spec: &proto::VolumeJobSpec) -> proto::VolumeJobSpec {
         Some(VolumeOperation::Rollback) => VolumeOperation::PlanRollback,
         Some(VolumeOperation::UndoUpdate) => VolumeOperation::PlanUndoUpdate,
         Some(VolumeOperation::Reseed) => VolumeOperation::PlanReseed,
+        Some(VolumeOperation::RestoreCopy) => VolumeOperation::PlanRestoreCopy,
         _ => VolumeOperation::PlanRestore,
     };
     proto::VolumeJobSpec { operation: operation.to_string(), ..spec.clone() }
@@ -16,8 +17,15 @@ pub fn planning(spec: &proto::VolumeJobSpec) -> proto::VolumeJobSpec {
 
 /// Adds what `spec` does on `host`, according to the job that has `planned` it. An earlier release cannot plan.
 pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: Option<&proto::VolumeJob>) {
-    if spec.operation() == Some(VolumeOperation::Reseed) {
-        return add_reseed(plan, host, spec, planned.map_or("its source", |job| &job.message));
+    let found = planned.map(|job| job.message.as_str());
+    match spec.operation() {
+        Some(VolumeOperation::Reseed) => {
+            return add_replacement(plan, host, spec, &spec.name, found.unwrap_or("its source"));
+        }
+        Some(VolumeOperation::RestoreCopy) => {
+            return add_replacement(plan, host, spec, found.unwrap_or("its volumes"), &spec.name);
+        }
+        _ => {}
     }
     let noun = if spec.operation() == Some(VolumeOperation::Restore) { "backup" } else { "snapshot" };
     let point = planned.map(|job| job.backups.last());
@@ -57,11 +65,10 @@ pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpe
     plan.steps.push(PlanStep { instance: spec.instance.clone(), action, host: host.to_owned(), why });
 }
 
-fn add_reseed(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, source: &str) {
-    let image = &spec.name;
-    let why = format!("{image} from {source}{}", if spec.restart { ", with a restart" } else { "" });
+fn add_replacement(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, images: &str, source: &str) {
+    let why = format!("{images} from {source}{}", if spec.restart { ", with a restart" } else { "" });
     plan.destructive = true;
-    plan.notes.push(format!("The VM loses all data in {image}. The current volume is set aside, and stays on disk."));
+    plan.notes.push(format!("The VM loses the current data in {images}. That is set aside, and stays on disk."));
     let action = PlanStep::RESTORE.to_owned();
     plan.steps.push(PlanStep { instance: spec.instance.clone(), action, host: host.to_owned(), why });
 }

@@ -174,24 +174,37 @@ impl Operation<'_> {
         Ok(metadata.images.keys().map(|image| (image.clone(), self.restored_id(metadata, image, &known))).collect())
     }
 
-    /// Links the images of the set-aside directory `name` into the instance's staging directory, which copies no data.
+    /// Returns the images that a restore takes from the set-aside directory `name`.
+    ///
+    /// # Errors
+    /// The directory does not exist or has none.
+    pub fn images_to_restore(&self, name: &str, role: Role) -> Result<BTreeSet<String>, OperationError> {
+        let source = self.volumes.set_aside_path(self.instance, name)?;
+        let images = match role {
+            Role::Own => self.volumes.replaced_images(self.instance, name)?,
+            Role::Moved | Role::Copy => self.volumes.images(name)?.unwrap_or_default(),
+        };
+        if images.is_empty() { Err(OperationError::NoVolumes(source)) } else { Ok(images) }
+    }
+
+    /// Links these images of the set-aside directory `name` into the instance's staging directory, which copies no data.
     ///
     /// # Errors
     /// The directory does not exist or has no images, or a link fails. The directory is unchanged.
     pub fn stage_set_aside(&self, name: &str, role: Role, owner: &AccountIds) -> Result<StagedRestore, OperationError> {
         let source = self.volumes.set_aside_path(self.instance, name)?;
-        let images = self.volumes.images(name)?.unwrap_or_default();
-        if images.is_empty() {
-            return Err(OperationError::NoVolumes(source));
-        }
+        let images = self.images_to_restore(name, role)?;
         let kept = self.volumes.read_note(name).unwrap_or_default();
         let staged = Staged::create(self.volumes, self.instance, owner)?;
         staged.link_from(&source)?;
+        for image in self.volumes.images(name)?.unwrap_or_default().difference(&images) {
+            std::fs::remove_file(staged.path().join(image)).map_err(OperationError::writing(staged.path()))?;
+        }
         // A volume that was renamed since is restored under its new name, unless the copy has another file of that name.
         let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
         let mut ids = BTreeMap::new();
         for (image, volume) in kept.volumes.iter().filter(|(image, _)| images.contains(*image)) {
-            let renamed = current.volumes.iter().find(|(_, other)| other.id == volume.id).map(|(name, _)| name);
+            let renamed = current.image_of(&volume.id);
             let target = renamed.filter(|name| !staged.path().join(name).exists()).unwrap_or(image);
             std::fs::rename(staged.path().join(image), staged.path().join(target))
                 .map_err(OperationError::writing(staged.path()))?;
@@ -202,7 +215,9 @@ impl Operation<'_> {
             staged.carry_over()?;
             let present = self.volumes.images(&self.instance.to_string())?.unwrap_or_default();
             let others = present.difference(&images).filter(|image| !ids.contains_key(*image));
-            warnings.extend(others.map(|image| format!("{image:?} is not in {name}, and keeps its current data")));
+            warnings.extend(
+                others.map(|image| format!("{image:?} is not restored from {name}, and keeps its current data")),
+            );
         }
         staged.seal(|note| {
             if role != Role::Own {
@@ -230,7 +245,7 @@ impl Operation<'_> {
         let staged = Staged::create(self.volumes, self.instance, owner)?;
         link(&staged.path().join(image)).map_err(OperationError::writing(staged.path()))?;
         staged.carry_over()?;
-        staged.seal(|_| {})?;
+        staged.seal(|note| note.retire(image))?;
         Ok(StagedRestore { staged, warnings: Vec::new() })
     }
 
@@ -256,7 +271,7 @@ impl Operation<'_> {
 /// Returns the name that each image of a backup gets. A volume that was renamed since is restored under its new name.
 fn current_names(ids: &BTreeMap<String, VolumeId>, current: &Note) -> BTreeMap<String, String> {
     let name = |(image, id): (&String, &VolumeId)| {
-        let renamed = current.volumes.iter().find(|(_, volume)| volume.id == *id).map(|(name, _)| name);
+        let renamed = current.image_of(id);
         (image.clone(), renamed.unwrap_or(image).clone())
     };
     let names: BTreeMap<_, _> = ids.iter().map(name).collect();

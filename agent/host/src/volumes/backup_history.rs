@@ -55,7 +55,7 @@ pub struct BackupSchedule {
 pub struct BackupHistory {
     /// The highest sequence number that was used or seen in a target.
     pub sequence: u64,
-    /// The volumes that an operator replaced by a restore. A later restore does not ask about them.
+    /// The volumes that an operator replaced by a restore, a reseed or an import. A later restore does not ask about them.
     pub replaced: BTreeSet<VolumeId>,
     /// The interval that `--next-within` set.
     pub next_within_ms: u64,

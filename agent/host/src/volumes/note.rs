@@ -77,6 +77,10 @@ pub struct Note {
     pub fork: Option<Fork>,
     #[serde(default)]
     pub set_aside: Option<SetAside>,
+    /// The images that a replacement has left in use. The set-aside directory has further links to them, and so
+    /// whatever the guest has written until it left this host.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub carried_over: BTreeSet<String>,
     /// The files that the runner of the last start renames or removes. They count as images only while they exist.
     #[serde(default)]
     pub temporary: BTreeSet<String>,
@@ -157,6 +161,14 @@ impl Note {
         }
     }
 
+    /// Records that an operator replaces a volume with other data, so that a restore prefers the backups of that.
+    pub fn retire(&mut self, image: &str) {
+        self.backups.replaced.extend(self.volumes.remove(image).map(|volume| volume.id));
+        if self.volumes.is_empty() {
+            self.backed_up = Timestamp(0);
+        }
+    }
+
     /// Gives the image at `path` the id of the volume that it was restored from.
     pub fn set_id(&mut self, image: &str, path: &Path, id: VolumeId) {
         self.volumes.retain(|_, volume| volume.id != id);
@@ -171,6 +183,11 @@ impl Note {
                 volume.id = VolumeId::legacy(node, &image);
             }
         }
+    }
+
+    /// Returns the current name of a volume.
+    pub fn image_of(&self, id: &VolumeId) -> Option<&String> {
+        self.volumes.iter().find(|(_, volume)| volume.id == *id).map(|(name, _)| name)
     }
 
     pub fn ids(&self) -> BTreeSet<VolumeId> {

@@ -2,7 +2,7 @@
 //!
 //! Only an operator deletes one. A former standby's copy may instead become the start of a new copy of the same volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -230,17 +230,42 @@ impl VolumeDir {
             .map_err(|source| VolumesError::Delete { path, source })
     }
 
-    /// Deletes a set-aside directory if all of its images have become the instance's volumes.
+    /// Returns the images of a set-aside directory, without those that were never replaced and that the instance still has.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn replaced_images(&self, instance: &InstanceId, name: &str) -> Result<BTreeSet<String>, VolumesError> {
+        let own = instance.to_string();
+        let mut images = self.images(name)?.unwrap_or_default();
+        let kept =
+            self.read_note(name).filter(|note| note.set_aside.is_none_or(|found| found.reason == Reason::Replaced));
+        let Some(kept) = kept else { return Ok(images) };
+        let present = self.images(&own)?.unwrap_or_default();
+        let current = self.read_note(&own).unwrap_or_default();
+        for image in &kept.carried_over {
+            let successor = match kept.volumes.get(image) {
+                // An image of the same name may be an empty one, after the loss of the volume.
+                Some(volume) if !current.backups.replaced.contains(&volume.id) => current.image_of(&volume.id),
+                _ => Some(image),
+            };
+            if successor.is_some_and(|successor| present.contains(successor)) {
+                images.remove(image);
+            }
+        }
+        Ok(images)
+    }
+
+    /// Deletes a set-aside directory if all of its replaced images have become the instance's volumes.
     ///
     /// # Errors
     /// `Read`, `Delete`.
     pub fn release_set_aside(&self, instance: &InstanceId, name: &str) -> Result<(), VolumesError> {
-        let files = |directory: &str| -> Result<Vec<_>, VolumesError> {
-            let images = self.images(directory)?.unwrap_or_default();
-            Ok(images.iter().filter_map(|image| FileIdentity::of(&self.path(directory).join(image))).collect())
+        let files = |directory: &str, images: BTreeSet<String>| -> Vec<_> {
+            images.iter().filter_map(|image| FileIdentity::of(&self.path(directory).join(image))).collect()
         };
-        let kept = files(name)?;
-        let current = files(&instance.to_string())?;
+        let own = instance.to_string();
+        let kept = files(name, self.replaced_images(instance, name)?);
+        let current = files(&own, self.images(&own)?.unwrap_or_default());
         if !kept.is_empty() && kept.iter().all(|file| current.contains(file)) {
             self.delete_set_aside(instance, name)
         } else {

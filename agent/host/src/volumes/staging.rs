@@ -21,6 +21,7 @@ use super::set_aside::Reason;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 use crate::account::AccountIds;
+use crate::files::FileIdentity;
 use crate::files::pinned::Pinned;
 use crate::runner::SCRATCH;
 
@@ -110,7 +111,8 @@ impl Staged {
         let name = staged_name(&self.instance);
         let images = self.volumes.images(&name)?.unwrap_or_default();
         let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
-        let mut note = Note { images: BTreeSet::new(), watch: Watch::default(), ..current.clone() };
+        let mut note =
+            Note { images: BTreeSet::new(), carried_over: BTreeSet::new(), watch: Watch::default(), ..current.clone() };
         describe(&mut note);
         note.restore_id = self.id;
         if let Some(reason) = self.fork_reason(&current, &note) {
@@ -130,7 +132,8 @@ impl Staged {
         } else if current.used_images().any(is_missing) {
             Some(Reason::ImageMissing)
         } else {
-            let has_other_ids = !staged.volumes.is_empty() && staged.ids().is_disjoint(&current.ids());
+            let has_ids = !staged.volumes.is_empty() || !current.volumes.is_empty();
+            let has_other_ids = has_ids && staged.ids().is_disjoint(&current.ids());
             (has_other_ids || staged.since != current.since).then_some(Reason::PrimaryRestored)
         }
     }
@@ -167,7 +170,16 @@ impl VolumeDir {
         if !self.has_sealed(instance) {
             return Ok(None);
         }
-        let previous_note = self.read_note(&name).unwrap_or_default();
+        let mut carried_over = self.images(&staged)?.unwrap_or_default();
+        carried_over.retain(|image| {
+            FileIdentity::of(&self.path(&staged).join(image)) == FileIdentity::of(&self.path(&name).join(image))
+        });
+        let previous_note = Note { carried_over, ..self.read_note(&name).unwrap_or_default() };
+        let aside_name = self.next_aside_name(&name);
+        if !previous_note.carried_over.is_empty() {
+            // This must survive a crash in the replacement. A switch of files renames the current note.
+            notes.write(if self.area(&name).is_some() { &name } else { &aside_name }, &previous_note)?;
+        }
         // The guest may have run since the seal. With a lower checkpoint, the standby would report a storage rollback.
         if let Some(note) = self.read_note(&staged).filter(|note| note.checkpoint < previous_note.checkpoint) {
             notes.write(&staged, &Note { checkpoint: previous_note.checkpoint, ..note })?;
@@ -180,7 +192,6 @@ impl VolumeDir {
             return Ok(Some(Replaced { previous: aside.map(|aside| self.path(&aside)) }));
         }
         let path = self.path(&name);
-        let aside_name = self.next_aside_name(&name);
         let aside = self.path(&aside_name);
         let swap = || -> io::Result<Option<PathBuf>> {
             if !path.exists() {

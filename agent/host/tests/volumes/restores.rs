@@ -129,3 +129,58 @@ fn a_set_aside_copy_is_restored_under_the_current_names_and_then_released() {
     assert!(!host.volumes.path(ASIDE).exists());
     assert_eq!(host.volumes.update_note("db-0", |_| {}).unwrap().ids(), ids);
 }
+
+fn reseed(host: &Host) {
+    let _staged = host.operation().stage_new_image("data.img", &Host::owner(), |path| fs::write(path, "new")).unwrap();
+    host.volumes.replace_with_staged(&host.instance).unwrap();
+}
+
+#[test]
+fn undoing_a_reseed_restores_another_volume_only_if_that_was_lost() {
+    for (is_moved, expected) in [(true, "later"), (false, "earlier")] {
+        let (_dir, host) = new_host();
+        host.write("photos.img", "earlier");
+        host.back_up("system", 0);
+        reseed(&host);
+        let id = host.volumes.read_note("db-0").unwrap().volumes["photos.img"].id.clone();
+        fs::remove_file(host.path("photos.img")).unwrap();
+        host.write("photos.img", "later");
+        // A volume that has moved away and back is another file with the same id.
+        host.volumes
+            .update_note("db-0", |note| {
+                if is_moved {
+                    note.set_id("photos.img", &host.path("photos.img"), id);
+                }
+            })
+            .unwrap();
+        let _staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Own, &Host::owner()).unwrap();
+        host.volumes.replace_with_staged(&host.instance).unwrap();
+        host.volumes.release_set_aside(&host.instance, "db-0.given-up-1").unwrap();
+        assert_eq!(host.contents(), volumes(&[("data.img", "system"), ("photos.img", expected)]));
+        assert!(!host.volumes.path("db-0.given-up-1").exists());
+    }
+}
+
+#[test]
+fn a_restore_after_a_reseed_takes_the_latest_backup() {
+    for image in ["data.img", "photos.img"] {
+        let (_dir, host) = new_host();
+        host.write(image, "any");
+        let earlier = host.back_up("before", 1);
+        reseed(&host);
+        host.back_up("after", 1);
+        for (name, expected) in [(None, "after"), (Some(&earlier[..]), "before")] {
+            host.restore(name).unwrap();
+            assert_eq!(host.contents()["data.img"], expected);
+        }
+    }
+}
+
+#[test]
+fn a_reseed_of_the_only_volume_is_no_conflict_for_the_standby() {
+    let (_dir, host) = new_host();
+    host.back_up("before", 0);
+    let standby = host.volumes.read_note("db-0").unwrap();
+    reseed(&host);
+    assert_eq!(standby.reason_to_keep(&host.volumes.read_note("db-0").unwrap()).unwrap().conflict(), None);
+}

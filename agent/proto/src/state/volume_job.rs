@@ -36,6 +36,7 @@ states! {
         /// Replaces one volume with a new copy of its source.
         Reseed => "reseed",
         PlanReseed => "plan-reseed",
+        PlanRestoreCopy => "plan-restore-copy",
     }
 }
 
@@ -78,6 +79,7 @@ impl VolumeOperation {
             | Self::DeleteCopy
             | Self::Reseed
             | Self::PlanReseed
+            | Self::PlanRestoreCopy
             | Self::RestoreCopy => false,
         }
     }
@@ -97,6 +99,7 @@ impl VolumeOperation {
                 | Self::PlanRollback
                 | Self::PlanUndoUpdate
                 | Self::PlanReseed
+                | Self::PlanRestoreCopy
         )
     }
 }

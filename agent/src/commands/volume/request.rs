@@ -373,9 +373,12 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
         Some(VolumeOperation::RecordDamage) => ("record the damage of", ErrorCode::BackupFailed),
         Some(VolumeOperation::Reseed | VolumeOperation::PlanReseed) => ("reseed", ErrorCode::RestoreFailed),
         Some(VolumeOperation::Prune) => ("prune", ErrorCode::BackupFailed),
-        Some(VolumeOperation::Restore | VolumeOperation::RestoreCopy | VolumeOperation::PlanRestore) => {
-            ("restore", ErrorCode::RestoreFailed)
-        }
+        Some(
+            VolumeOperation::Restore
+            | VolumeOperation::RestoreCopy
+            | VolumeOperation::PlanRestore
+            | VolumeOperation::PlanRestoreCopy,
+        ) => ("restore", ErrorCode::RestoreFailed),
         Some(
             VolumeOperation::Rollback
             | VolumeOperation::UndoUpdate

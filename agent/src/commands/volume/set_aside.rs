@@ -8,6 +8,7 @@ use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::request::{Place, Request};
+use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::{WaitByDefault, WriteOptions};
 
@@ -31,6 +32,8 @@ pub struct RestoreCopyArgs {
     /// Restart the instance with the copy, or start it if it is stopped
     #[arg(long)]
     restart: bool,
+    #[command(flatten)]
+    confirm: ConfirmOptions,
 }
 
 impl CopyArgs {
@@ -41,17 +44,18 @@ impl CopyArgs {
         Ok(Request { host: self.on.to_string(), id: JobId::random(), spec })
     }
 
-    async fn run(&self, request: Request) -> CliResult {
-        Place::Units(Some(self.on.clone()), String::new()).run_all(vec![request], self.wait.into(), &self.options).await
+    fn place(&self) -> Place {
+        Place::Units(Some(self.on.clone()), String::new())
     }
 }
 
 pub async fn delete(args: &CopyArgs) -> CliResult {
-    args.run(args.request(VolumeOperation::DeleteCopy)?).await
+    args.place().run_all(vec![args.request(VolumeOperation::DeleteCopy)?], args.wait.into(), &args.options).await
 }
 
 pub async fn restore(args: &RestoreCopyArgs) -> CliResult {
     let mut request = args.copy.request(VolumeOperation::RestoreCopy)?;
     request.spec.restart = args.restart;
-    args.copy.run(request).await
+    let what = format!("restore {}", args.copy.directory);
+    args.copy.place().replace(vec![request], &what, args.confirm, args.copy.wait, &args.copy.options).await
 }

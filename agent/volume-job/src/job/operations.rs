@@ -60,6 +60,7 @@ impl Job {
             VolumeOperation::DeleteSnapshot => self.delete_snapshot(),
             VolumeOperation::DeleteCopy => self.delete_copy(),
             VolumeOperation::RestoreCopy => self.restore_copy(),
+            VolumeOperation::PlanRestoreCopy => self.plan_restore_copy(),
             VolumeOperation::Reseed => self.reseed(),
             VolumeOperation::PlanReseed => self.plan_reseed(),
             VolumeOperation::Rollback => self.restore(&self.rollback_source()?.0, "snapshot"),

@@ -1,6 +1,8 @@
 //! The jobs that delete a set-aside copy, or make it the instance's volumes.
 
 use blixard_host::account::AccountIds;
+use blixard_host::backup::restore::Role;
+use blixard_host::shell::word;
 use blixard_proto::state::VolumeOperation;
 
 use super::{Job, JobError, Outcome};
@@ -14,15 +16,25 @@ impl Job {
         })
     }
 
-    pub(super) fn restore_copy(&self) -> Result<Outcome, JobError> {
-        let name = &self.spec.name;
-        self.volumes.set_aside_path(&self.instance, name)?;
-        let role = self.checked_role().map_err(|error| match error {
+    /// Returns the images that [`Self::restore_copy`] would restore as the message, after the same checks.
+    pub(super) fn plan_restore_copy(&self) -> Result<Outcome, JobError> {
+        let images = self.operation().images_to_restore(&self.spec.name, self.role_of_copy()?)?;
+        Ok(Outcome { message: images.iter().map(word).collect::<Vec<_>>().join(", "), ..Outcome::default() })
+    }
+
+    fn role_of_copy(&self) -> Result<Role, JobError> {
+        self.volumes.set_aside_path(&self.instance, &self.spec.name)?;
+        self.checked_role().map_err(|error| match error {
             JobError::Elsewhere { instance, node } => {
                 JobError::CopyElsewhere { instance, node, host: self.config.name().to_string() }
             }
             other => other,
-        })?;
+        })
+    }
+
+    pub(super) fn restore_copy(&self) -> Result<Outcome, JobError> {
+        let name = &self.spec.name;
+        let role = self.role_of_copy()?;
         let owner = AccountIds::lookup(&self.config.vm_account(), None)?;
         let mut staged = self.operation().stage_set_aside(name, role, &owner)?;
         staged.name_empty_volumes(self.volumes.read_note(&self.instance.to_string()).as_ref(), None);

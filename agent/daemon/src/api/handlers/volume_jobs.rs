@@ -177,6 +177,7 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         | VolumeOperation::PlanRollback
         | VolumeOperation::PlanUndoUpdate
         | VolumeOperation::PlanReseed
+        | VolumeOperation::PlanRestoreCopy
         | VolumeOperation::VerifyStandby
         | VolumeOperation::ListBackups
         | VolumeOperation::ListSnapshots => return None,
