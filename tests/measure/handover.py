@@ -1,8 +1,7 @@
 """Compares the pause of an idle guest's migration, beyond QEMU by hand, with that of the agent in BLIXARD_BASELINE_BIN.
 
-All hosts change between the two agents in each round, which has the median of three migrations. The guests are small,
-because a target that is slow to allocate memory adds far more to the pause than the handover does. Without a baseline,
-the agent is compared with itself, which shows the noise.
+All hosts change between the two agents in each round, which has the median of three migrations. Without a baseline, the
+agent is compared with itself, which shows the noise.
 """
 
 from statistics import median
@@ -18,6 +17,10 @@ for host in machines:
 manifests.remove(machines)
 workers, unmanaged = start_twin_guests(memory_mib=160, data_mib=16)
 places = list(workers)
+# A target that is slow to allocate memory has yet to read the socket buffers when the guest is paused. That happens by hand
+# too, at random, and can take ten times as long as the handover.
+for host in workers:
+    host.succeed("echo 4096 65536 262144 | tee /proc/sys/net/ipv4/tcp_[rw]mem")
 
 
 def pauses_ms(move, guest, hosts):
