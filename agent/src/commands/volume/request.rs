@@ -121,7 +121,12 @@ impl Place {
         options: &WriteOptions,
     ) -> Result<Vec<Request>, CliError> {
         // Use a stale read, so that backups also work without a quorum.
-        let selected = select(&list_volumes(options, Freshness::Stale).await?, self.host(), names);
+        let mut known = list_volumes(options, Freshness::Stale).await?;
+        let mut selected = select(&known, self.host(), names);
+        if matches!(selected, Err(NotLocal::NotFound { .. })) {
+            known.extend(stale_status(options).await?.instances.into_iter().filter_map(expected_volumes));
+            selected = select(&known, self.host(), names);
+        }
         Ok(selected
             .map_err(CliError::NotLocal)?
             .into_iter()
@@ -429,6 +434,12 @@ fn select(
         found.extend(local);
     }
     Ok(found)
+}
+
+/// Returns the volumes of a placed instance. Its host lists new ones only after some seconds.
+fn expected_volumes(instance: proto::Instance) -> Option<proto::Volumes> {
+    let proto::Instance { name, node, volumes_host, .. } = instance;
+    (!node.is_empty() && node == volumes_host).then(|| proto::Volumes { instance: name, node, ..<_>::default() })
 }
 
 #[cfg(test)]

@@ -33,8 +33,10 @@ with subtest("a plan tells a new QEMU from new hardware"):
     current = edited(hosts, image_manifest(hosts, {"seeded": "/srv/disk"}), NO_VIRTIO)
     larger = edited(hosts, current, "s/-m 32M/-m 33M/")
     apply(alpha, edited(hosts, current, OLD_QEMU))
-    primary, standby = wait_until_in_sync(hosts, VM)
     wait_for("the boot", boots, bool)
+    # The host has yet to list the new volume.
+    alpha.succeed(f"blixard volume reseed {VM} --restart --dry-run")
+    primary, standby = wait_until_in_sync(hosts, VM)
     assert [plan(one)["changes"][0]["action"] for one in (current, larger)] == ["update", "restart"]
 
 for name, arguments in {"refusing": "-machine removed", "incompatible": "-machine pc-q35-9.2"}.items():
