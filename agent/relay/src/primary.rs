@@ -164,7 +164,7 @@ impl<'a> Primary<'a> {
         let is_quiet = !self.replicas.is_empty() && self.replicas.iter().all(Replica::is_quiet);
         match self.guest.is_starting() {
             true if self.guest.is_held => FAST_TICK,
-            false if is_quiet && !self.guest.is_held => SLOW_TICK,
+            false if is_quiet && !self.guest.is_held && !self.is_reconnecting() => SLOW_TICK,
             _ => TICK,
         }
     }
@@ -287,7 +287,9 @@ impl<'a> Primary<'a> {
 
     fn publish(&mut self) {
         let is_mirrored = self.is_mirrored();
-        let to_reopen = self.replicas.iter().find(|replica| is_mirrored && replica.needs_reopening());
+        // The target of a migration seals its copy on purpose, and an abort ends the attempt anyway.
+        let may_reopen = is_mirrored && !self.worker.mailbox.lock().is_migrating;
+        let to_reopen = self.replicas.iter().find(|replica| may_reopen && replica.needs_reopening());
         let reopening = to_reopen.map(|replica| (replica.order.attempt, CopyReport::Invalidate));
         let stall_timeout = self.worker.settings().stall_timeout;
         // Volumes that are damaged have no alternative to the move.
