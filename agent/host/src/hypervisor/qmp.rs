@@ -4,6 +4,7 @@
 //! reconnect for each poll, so that the VM can be stopped meanwhile.
 
 use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::net::UnixStream;
@@ -89,7 +90,8 @@ impl Monitor {
     }
 
     fn send(&mut self, command: &str, arguments: &Value, file: Option<BorrowedFd<'_>>) -> Result<Value, MonitorError> {
-        let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
+        let id = RandomState::new().hash_one(command).to_string();
+        let line = format!("{}\n", json!({ "execute": command, "arguments": arguments, "id": id }));
         let sent = match file {
             // A Unix stream socket accepts a short message in a single write.
             Some(file) => fd_passing::send(self.lines.get_ref(), line.as_bytes(), file),
@@ -98,6 +100,10 @@ impl Monitor {
         sent.map_err(|source| self.unreachable(source))?;
         loop {
             let response = self.read()?;
+            // If a client disconnects while its command runs, QEMU sends the response to the next client.
+            if response.get("id").is_some_and(|other| *other != id) {
+                continue;
+            }
             if let Some(error) = response.get("error") {
                 let reason = error["desc"].as_str().unwrap_or("no reason given").to_owned();
                 return Err(MonitorError::Refused { command: command.to_owned(), reason });
@@ -169,6 +175,13 @@ mod tests {
     #[test]
     fn events_are_skipped_until_the_response() {
         let response = response_to("{\"event\": \"JOB_STATUS_CHANGE\"}\n{\"return\": [1]}\n");
+        assert_eq!(response.unwrap(), json!([1]));
+    }
+
+    #[test]
+    fn responses_to_an_earlier_client_are_skipped() {
+        let stale = [json!({ "return": {}, "id": -1 }), json!({ "error": {}, "id": -2 })];
+        let response = response_to(&format!("{}\n{}\n{{\"return\": [1]}}\n", stale[0], stale[1]));
         assert_eq!(response.unwrap(), json!([1]));
     }
 
