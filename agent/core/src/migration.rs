@@ -46,7 +46,7 @@ pub struct Migrations {
     pub request: Option<Request>,
     pub current: Option<Migration>,
     pub last: Option<Outcome>,
-    /// Whether an attempt with a [`Migration::successor`] has failed, so that the next ones have none.
+    /// Whether an attempt with a [`Migration::next_runner`] has failed, so that the next ones have none.
     #[serde(default, with = "format::since_9")]
     pub keeps_runner: bool,
 }
@@ -77,7 +77,7 @@ pub struct Migration {
     pub started_at: Timestamp,
     /// The equivalent runner that the target uses instead, and so the hypervisor on which the guest continues.
     #[serde(default, with = "format::since_9")]
-    pub successor: Option<StorePath>,
+    pub next_runner: Option<StorePath>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -337,9 +337,9 @@ pub struct Incoming {
     pub attempt: Attempt,
     /// The runner that the guest booted from. After a live update, it differs from the unit's.
     pub booted: StorePath,
-    /// See [`Migration::successor`](crate::migration::Migration::successor).
+    /// See [`Migration::next_runner`](crate::migration::Migration::next_runner).
     #[serde(default)]
-    pub successor: Option<StorePath>,
+    pub next_runner: Option<StorePath>,
     /// Whether the hypervisor uses this host's standby copy of the volumes.
     pub has_copy: bool,
 }
@@ -347,7 +347,7 @@ pub struct Incoming {
 impl Incoming {
     /// Returns the runner whose hypervisor receives the guest.
     pub fn runner(&self) -> &StorePath {
-        self.successor.as_ref().unwrap_or(&self.booted)
+        self.next_runner.as_ref().unwrap_or(&self.booted)
     }
 }
 

@@ -405,7 +405,7 @@ pub struct Instance {
     pub networks: ::prost::alloc::vec::Vec<Attachment>,
     /// The declared runner, if a guest from a disk image still runs from a `runner` that is, or may be, equivalent.
     #[prost(string, tag = "35")]
-    pub successor_runner: ::prost::alloc::string::String,
+    pub next_runner: ::prost::alloc::string::String,
     /// Set if that runner has another QEMU.
     #[prost(message, optional, tag = "36")]
     pub outdated_hypervisor: ::core::option::Option<OutdatedHypervisor>,
@@ -1956,7 +1956,7 @@ pub struct InstanceRunner {
     pub is_unavailable: bool,
     /// Whether only a running guest has the runner, and would start or migrate with an equivalent one.
     #[prost(bool, tag = "6")]
-    pub has_successor: bool,
+    pub has_next_runner: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestRunners {

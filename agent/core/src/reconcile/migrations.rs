@@ -53,9 +53,9 @@ pub(super) fn receptions(node: NodeId, state: &State, observed: &Observed) -> Ve
         let has_lease = unit.failover == Failover::Manual || observed.armed == Some(migration.epoch);
         let attempt = migration.attempt;
         let has_copy = migration.copy.is_some();
-        let successor = migration.successor.clone();
-        unit.runner = successor.clone().unwrap_or(unit.runner);
-        let incoming = Incoming { attempt, booted: migration.booted.clone()?, successor, has_copy };
+        let next_runner = migration.next_runner.clone();
+        unit.runner = next_runner.clone().unwrap_or(unit.runner);
+        let incoming = Incoming { attempt, booted: migration.booted.clone()?, next_runner, has_copy };
         let change = UnitChange::ReceiveVm(unit, migration.epoch, incoming);
         (has_lease && observed.holds.get(id) != Some(&attempt))
             .then_some(UnitAction { change, reason: Reason::MigratesHere })

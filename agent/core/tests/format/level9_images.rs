@@ -31,6 +31,6 @@ fn the_encoding_of_a_migration_to_an_equivalent_runner_is_stable() {
     for (index, entry) in (1..).zip(&log) {
         state.apply(index, TERM, entry);
     }
-    assert!(state.migration(&instance).unwrap().successor.is_some());
+    assert!(state.migration(&instance).unwrap().next_runner.is_some());
     assert_golden_encoding(include_str!("golden/9-images.txt"), Level(9), 0, &log);
 }

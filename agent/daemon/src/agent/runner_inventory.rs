@@ -177,7 +177,7 @@ fn missing<'a>(listing: &'a proto::ListGuestRunnersReply, absent: &'a AbsentRunn
         listing.runners.iter().filter(|one| one.is_unavailable).map(|one| one.runner.as_str()).collect();
     let current = listing.runners.iter().map(|one| {
         let purpose = if one.is_down { Purpose::Start } else { Purpose::Takeover };
-        let unwanted = if one.has_successor { Purpose::Fallback } else { Purpose::None };
+        let unwanted = if one.has_next_runner { Purpose::Fallback } else { Purpose::None };
         (&one.instance, &one.runner, if one.is_wanted { purpose } else { unwanted })
     });
     let updated = listing.guests.iter().filter(|guest| guest.is_target && guest.booted != guest.current);

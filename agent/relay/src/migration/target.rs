@@ -35,7 +35,7 @@ struct Receiver {
     pid: i32,
     guest: Guest,
     /// Whether it is that of another, equivalent runner.
-    is_successor: bool,
+    has_next_runner: bool,
 }
 
 /// A guest that is complete on this host, and waits for the handover.
@@ -60,12 +60,12 @@ impl Arrival {
 impl Migrator {
     /// Receives the guest. Returns once the order has changed, or the migration has failed.
     pub(super) fn receive(&mut self, order: &Order, from: NodeId) -> Result<Option<Report>, Failure> {
-        let Some(Receiver { pid, guest, is_successor }) = self.await_hypervisor(order)? else { return Ok(None) };
+        let Some(Receiver { pid, guest, has_next_runner }) = self.await_hypervisor(order)? else { return Ok(None) };
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
         let is_mirrored = self.mirror(order, pid)?;
         self.publish(order, Some(Report::Ready), None);
         let Some(source) = self.await_source(order, from) else { return Ok(None) };
-        let checked = check_source(&source, &guest, &hardware, is_successor);
+        let checked = check_source(&source, &guest, &hardware, has_next_runner);
         let mut channel = source.channel;
         let loaded = checked.and_then(|()| self.load(order, &mut channel, pid));
         let (paused_at, monitor) = match loaded {
@@ -110,7 +110,7 @@ impl Migrator {
                 return Err(Failure::Error("the target's relay was restarted".to_owned()));
             }
             let guest = Guest { booted: incoming.booted, cpu: cpu_features(&mut monitor).map_err(failed)? };
-            return Ok(Some(Receiver { pid, guest, is_successor: incoming.successor.is_some() }));
+            return Ok(Some(Receiver { pid, guest, has_next_runner: incoming.next_runner.is_some() }));
         }
         Ok(None)
     }
@@ -208,7 +208,7 @@ fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), Failure>
 }
 
 /// Checks that this host's hypervisor is the `source`'s, with the same hardware and at least the same CPU features.
-fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware, is_successor: bool) -> Result<(), Failure> {
+fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware, has_next_runner: bool) -> Result<(), Failure> {
     if source.hello.guest.booted != guest.booted {
         return Err(Failure::Error("the guest has restarted".to_owned()));
     }
@@ -216,7 +216,7 @@ fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware, is_succes
         [] => Hardware::default(),
         payload => serde_json::from_slice(payload).map_err(failed)?,
     };
-    if is_successor {
+    if has_next_runner {
         expected.omit_replaced_firmware(hardware);
     }
     check_cpu(&source.hello.guest.cpu, &guest.cpu)?;

@@ -91,7 +91,7 @@ impl Pair {
         source.guest.qemu.machine().memory = pattern(1, 2 * MIB);
         run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("db")).unwrap();
         let hold =
-            Hold::Incoming(Incoming { attempt: ATTEMPT, booted: runner("db"), successor: None, has_copy: false });
+            Hold::Incoming(Incoming { attempt: ATTEMPT, booted: runner("db"), next_runner: None, has_copy: false });
         run_dir::write(&target.run_dir.vm_hold(&instance()), &hold).unwrap();
         Self { network: Network::to(target.address), source, target, policy: MigrationPolicy::default() }
     }

@@ -217,8 +217,8 @@ pub async fn move_and_wait(mut client: Client, request: proto::MoveRequest, opti
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
 pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &str) -> Result<(), CliError> {
     let state = moved.state();
-    let proto::Instance { name: instance, node, runner, successor_runner, .. } = moved;
-    let runner = if successor_runner.is_empty() { runner } else { successor_runner };
+    let proto::Instance { name: instance, node, runner, next_runner, .. } = moved;
+    let runner = if next_runner.is_empty() { runner } else { next_runner };
     if state != Some(InstanceState::Running) || node == to {
         return Ok(());
     }

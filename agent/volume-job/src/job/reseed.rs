@@ -50,7 +50,7 @@ impl Job {
         }
         let no_source = || JobError::NoSource { image: word(&self.spec.name) };
         let shown = self.cluster.instance(&self.instance)?.ok_or_else(no_source)?;
-        let runner = Runner::new(if shown.successor_runner.is_empty() { shown.runner } else { shown.successor_runner });
+        let runner = Runner::new(if shown.next_runner.is_empty() { shown.runner } else { shown.next_runner });
         if !runner.is_runnable() {
             return Err(JobError::NoRunner(self.instance.clone()));
         }

@@ -73,7 +73,7 @@ pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId)
         inventory.unavailable.contains(&placement.unit.runner)
             || inventory.unavailable_booted.contains(&placement.unit.instance)
     });
-    if lacks_runner && state.successor_on(&placement.unit.instance, node).is_none() {
+    if lacks_runner && state.next_runner_on(&placement.unit.instance, node).is_none() {
         return Some(BlockedReason::RunnerMissing(state.nodes().get(&node)?.name.clone()));
     }
     old_fence(state, placement, node)

@@ -42,14 +42,14 @@ impl State {
     }
 
     /// Returns the runner that an instance should have, if its guest still runs from an equivalent one.
-    pub fn successor_runner(&self, id: &InstanceId) -> Option<&StorePath> {
+    pub fn next_runner(&self, id: &InstanceId) -> Option<&StorePath> {
         let runner = self.running_placement(id)?.equivalent_runner.as_ref()?;
         (self.desired_runner(id)? == *runner).then_some(runner)
     }
 
-    /// Returns the [`Self::successor_runner`] that a migration to `node` would use.
-    pub fn successor_on(&self, id: &InstanceId, node: NodeId) -> Option<&StorePath> {
-        let runner = self.successor_runner(id)?;
+    /// Returns the [`Self::next_runner`] that a migration to `node` would use.
+    pub fn next_runner_on(&self, id: &InstanceId, node: NodeId) -> Option<&StorePath> {
+        let runner = self.next_runner(id)?;
         let has_failed = self.instances[id].migrations().is_some_and(|record| record.keeps_runner);
         (!has_failed && !self.hosts_without(runner).contains(&node)).then_some(runner)
     }
@@ -59,11 +59,11 @@ impl State {
         self.desired_runner(id).as_ref() == self.placement(id).map(|placement| &placement.unit.runner)
     }
 
-    /// Returns whether [`Self::successor_runner`] has another hypervisor, as far as the instance's host knows.
+    /// Returns whether [`Self::next_runner`] has another hypervisor, as far as the instance's host knows.
     pub fn has_outdated_hypervisor(&self, id: &InstanceId) -> bool {
-        let Some(successor) = self.successor_runner(id) else { return false };
+        let Some(next_runner) = self.next_runner(id) else { return false };
         self.image_guest(id).is_some_and(|(placement, own)| {
-            self.image_digest(placement.node, successor).is_none_or(|next| next.hypervisor != own.hypervisor)
+            self.image_digest(placement.node, next_runner).is_none_or(|next| next.hypervisor != own.hypervisor)
         })
     }
 
@@ -111,13 +111,13 @@ impl State {
         running
     }
 
-    /// Records that a guest has migrated to `successor`. Another equivalent runner may have been declared meanwhile.
-    pub(super) fn replace_runner(&mut self, id: &InstanceId, successor: StorePath) {
+    /// Records that a guest has migrated to `next_runner`. Another equivalent runner may have been declared meanwhile.
+    pub(super) fn replace_runner(&mut self, id: &InstanceId, next_runner: StorePath) {
         let desired = self.desired_runner(id);
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("a migrating instance is placed");
-        placement.equivalent_runner = desired.filter(|desired| *desired != successor && placement.has_runner(desired));
-        placement.unit.runner = successor;
+        placement.equivalent_runner = desired.filter(|desired| *desired != next_runner && placement.has_runner(desired));
+        placement.unit.runner = next_runner;
     }
 
     fn new_equivalent_runner(&self, id: &InstanceId) -> Option<StorePath> {

@@ -55,7 +55,7 @@ impl State {
             Some(Failure::Stopped)
         } else if !has_lease || self.is_evacuating(migration.to) || !self.is_alive(migration.to) {
             Some(Failure::TargetUnavailable)
-        } else if migration.successor.is_some() && self.is_back_at_its_runner(id) {
+        } else if migration.next_runner.is_some() && self.is_back_at_its_runner(id) {
             Some(Failure::Cancelled)
         } else {
             let is_current = migration.copy.is_none() || migration.copy == copy.map(|standby| standby.attempt);
@@ -173,7 +173,7 @@ impl State {
         if placement.unit.failover == Failover::Automatic {
             self.check_armed(to, epoch)?;
         }
-        let successor = self.successor_on(id, to).cloned();
+        let next_runner = self.next_runner_on(id, to).cloned();
         // The target's fence never admits a generation again once it has been stopped there.
         let instance = self.instances.get_mut(id).expect("the instance is placed");
         instance.generation = Generation(instance.generation.0 + 1);
@@ -190,7 +190,7 @@ impl State {
             phase: Phase::Checking,
             phase_since: stamp.at,
             started_at: stamp.at,
-            successor,
+            next_runner,
         };
         self.update_migrations(id, |record| record.current = Some(migration));
         self.record_migration_event(id, MigrationEvent::Started { to: self.nodes[&to].name.clone() });
@@ -241,7 +241,7 @@ impl State {
                 }
             }
             // The other host's report of the same failure must not end a request that continues.
-            (Phase::Aborting, Report::Failed(_)) if migration.successor.is_some() => {}
+            (Phase::Aborting, Report::Failed(_)) if migration.next_runner.is_some() => {}
             (_, Report::Failed(failure)) if is_source || is_target => self.fail_move(id, failure.clone(), stamp),
             _ => {}
         }
@@ -257,8 +257,8 @@ impl State {
         placement.unit.generation = generation;
         placement.placed_at = stamp.at;
         placement.is_provisional = false;
-        if let Some(successor) = migration.successor.clone() {
-            self.replace_runner(id, successor);
+        if let Some(next_runner) = migration.next_runner.clone() {
+            self.replace_runner(id, next_runner);
         }
         self.update_scheduling(id, |record| *record = record.after_placement(to));
         if copy.is_some() {
@@ -281,7 +281,7 @@ impl State {
         let is_retried = matches!(failure, Failure::Error(_) | Failure::TimedOut)
             && self
                 .migration(id)
-                .is_some_and(|one| one.successor.is_some() && matches!(one.phase, Phase::Preparing | Phase::Copying));
+                .is_some_and(|one| one.next_runner.is_some() && matches!(one.phase, Phase::Preparing | Phase::Copying));
         self.abort_migration(id, failure, stamp.at);
         if is_retried {
             self.update_migrations(id, |record| {

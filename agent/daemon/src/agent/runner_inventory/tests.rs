@@ -10,7 +10,7 @@ fn listing(wanted: &[&str], others: &[&str]) -> proto::ListGuestRunnersReply {
         runner: runner(name).to_string(),
         is_wanted: wanted.contains(name),
         is_down: false,
-        has_successor: *name == "outdated",
+        has_next_runner: *name == "outdated",
         is_unavailable: ["mail", "wiki"].contains(name),
     };
     proto::ListGuestRunnersReply { runners: wanted.iter().chain(others).map(entry).collect(), ..<_>::default() }
@@ -49,7 +49,7 @@ fn wanted_runners_are_fetched_in_turn_with_a_growing_delay() {
 }
 
 #[test]
-fn a_runner_that_has_a_successor_is_not_missed() {
+fn a_runner_that_an_equivalent_one_replaces_is_not_missed() {
     let absent = [(runner("outdated"), Some("no substituter".to_owned()))].into();
     assert!(problems(&"beta".parse().unwrap(), &missing(&listing(&[], &["outdated"]), &absent)).is_empty());
 }

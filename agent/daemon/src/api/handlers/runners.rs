@@ -69,9 +69,9 @@ fn instance_runners(state: &State, node: NodeId, kept: &Kept) -> Vec<proto::Inst
         let replica = usize::from(id.replica);
         let previous = state.rollout(&id.vm).and_then(|rollout| rollout.last_good.runners.get(replica));
         let placed = placement.map(|placement| &placement.unit.runner);
-        let arriving = state.migration(id).and_then(|migration| migration.successor.as_ref());
-        // Only a migration that falls back to the old hypervisor needs a runner that has a successor.
-        let continued = state.successor_runner(id).or(placed);
+        let arriving = state.migration(id).and_then(|migration| migration.next_runner.as_ref());
+        // Only a migration that falls back to the old hypervisor needs the old runner.
+        let continued = state.next_runner(id).or(placed);
         let runners: BTreeSet<_> =
             vm.spec.runners.get(replica).into_iter().chain(previous).chain(placed).chain(arriving).collect();
         let uncompared = placement.filter(|placed| placed.node == node).and_then(|_| state.uncompared_runner(id));
@@ -81,7 +81,7 @@ fn instance_runners(state: &State, node: NodeId, kept: &Kept) -> Vec<proto::Inst
             is_wanted: (is_wanted && (spec.runners.get(replica) == Some(runner) || continued == Some(runner)))
                 || uncompared.as_ref() == Some(runner),
             is_unavailable: state.hosts_without(runner).contains(&node),
-            has_successor: placed == Some(runner) && continued != placed,
+            has_next_runner: placed == Some(runner) && continued != placed,
             is_down: desired.is_some() && !is_running,
         }));
     }

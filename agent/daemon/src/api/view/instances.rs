@@ -162,10 +162,10 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         // A migration takes a generation before the placement does.
         generation: placement.map_or(inner.generation, |placement| placement.unit.generation).0,
         runner: runner.or_else(declared).unwrap_or_default(),
-        successor_runner: state
+        next_runner: state
             .uncompared_runner(id)
             .as_ref()
-            .or(state.successor_runner(id))
+            .or(state.next_runner(id))
             .map(ToString::to_string)
             .unwrap_or_default(),
         outdated_hypervisor: None,

@@ -123,11 +123,11 @@ fn a_request_outlasts_a_failure_of_the_new_hypervisor_but_no_second_one() {
     fixture.report_copy(1, CopyReport::InSync);
     fixture.settle();
     fixture.advance_migration(Some(Phase::Preparing));
-    assert_eq!(fixture.migration().successor, None);
+    assert_eq!(fixture.migration().next_runner, None);
     fixture.report_migration(2, failed());
     assert!(!fixture.state.is_migrating(&id(DB)));
     fixture.migrate_until(Phase::Preparing);
-    assert!(fixture.migration().successor.is_some());
+    assert!(fixture.migration().next_runner.is_some());
 }
 
 #[test]

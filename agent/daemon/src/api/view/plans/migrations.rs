@@ -63,7 +63,7 @@ impl Planner<'_> {
         let after = if state.volumes_on(id).is_some() && !is_copied { " after its volumes are copied" } else { "" };
         let presence = state
             .placement(id)
-            .map(|placement| state.runner_presence(to, state.successor_on(id, to).unwrap_or(&placement.unit.runner)));
+            .map(|placement| state.runner_presence(to, state.next_runner_on(id, to).unwrap_or(&placement.unit.runner)));
         let condition =
             if presence == Some(RunnerPresence::Absent) { ", if that host can fetch its runner" } else { "" };
         format!("migrates live to {}{after}{condition}", state.name_of(to))
