@@ -45,7 +45,8 @@ pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpe
     } else if spec.restart {
         why.push_str(", with a restart");
     } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {
-        why.push_str("; returns to its previous configuration, with a restart");
+        let restart = if point == Some(None) { "with a restart unless it still runs that" } else { "with a restart" };
+        why = format!("{why}; returns to its previous configuration, {restart}");
     }
     if let Some(backup) = point.flatten() {
         let name = &backup.name;

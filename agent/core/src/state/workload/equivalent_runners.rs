@@ -59,11 +59,12 @@ impl State {
         self.desired_runner(id).as_ref() == self.placement(id).map(|placement| &placement.unit.runner)
     }
 
-    /// Returns whether [`Self::next_runner`] has another hypervisor, as far as the instance's host knows.
+    /// Returns whether the last equivalent runner has another hypervisor, as far as the instance's host knows.
     pub fn has_outdated_hypervisor(&self, id: &InstanceId) -> bool {
-        let Some(next_runner) = self.next_runner(id) else { return false };
-        self.image_guest(id).is_some_and(|(placement, own)| {
-            self.image_digest(placement.node, next_runner).is_none_or(|next| next.hypervisor != own.hypervisor)
+        let Some((placement, own)) = self.image_guest(id) else { return false };
+        placement.equivalent_runner.as_ref().is_some_and(|runner| {
+            !self.is_back_at_its_runner(id)
+                && self.image_digest(placement.node, runner).is_none_or(|next| next.hypervisor != own.hypervisor)
         })
     }
 

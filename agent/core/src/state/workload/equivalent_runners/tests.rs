@@ -163,3 +163,12 @@ fn a_target_needs_only_the_declared_runner() {
     fixture.migrate_until(Phase::Activating);
     assert_eq!(running(&fixture), (2, "new"));
 }
+
+#[test]
+fn a_hypervisor_stays_outdated_while_other_hardware_waits_for_a_restart() {
+    let mut fixture = outdated();
+    declare(&mut fixture, spec("larger", UpdatePolicy::OnRestart));
+    assert!(fixture.state.has_outdated_hypervisor(&id(DB)));
+    declare(&mut fixture, spec("db", UpdatePolicy::OnRestart));
+    assert!(!fixture.state.has_outdated_hypervisor(&id(DB)));
+}

@@ -1,7 +1,7 @@
 //! The problems of standbys and of moves. Writes that wait are reported by their host, which needs no quorum for that.
 
 use blixard_core::replication::{CopyState, Handover, Standby};
-use blixard_core::schedule::UnfitReason;
+use blixard_core::schedule::{UnfitReason, awaited_copies};
 use blixard_core::types::{Failover, InstanceId, Timestamp};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -268,6 +268,10 @@ impl Copies<'_> {
         let Self { state, capacity, id, .. } = *self;
         let host = state.name_of(standby.node);
         let obstacle = target_obstacle(state, capacity, id, standby.node)?;
+        // A failover would cancel the removal.
+        if obstacle == UnfitReason::Leaving && awaited_copies(state, standby.node).any(|awaited| awaited == id) {
+            return None;
+        }
         if matches!(obstacle, UnfitReason::CutOff(_)) {
             let message = format!("a failover would cut {id} off from other VMs: {host}: {obstacle}");
             return Some(self.new_problem(ProblemCode::StandbyUnavailable, message, "repair the tunnel".to_owned()));
