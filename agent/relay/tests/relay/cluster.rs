@@ -7,6 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{Authority, generate_cluster_id};
+use blixard_core::migration;
 use blixard_core::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
 use blixard_host::relay::{diverge, start, verify};
@@ -59,6 +60,8 @@ pub struct Cluster {
     pub is_standby_draining: bool,
     /// Whether a user is moving the instance to its replica.
     pub is_moving: bool,
+    /// The primary's order for a live migration.
+    pub migration: Option<migration::Order>,
     is_choosing_standby: bool,
 }
 
@@ -99,6 +102,7 @@ impl Cluster {
             has_quorum: true,
             is_standby_draining: false,
             is_moving: false,
+            migration: None,
             is_choosing_standby: false,
         }
     }
@@ -244,7 +248,7 @@ impl Cluster {
     pub fn send_orders(&mut self) {
         for host in 0..self.hosts.len() {
             let order = self.order_of(host);
-            self.hosts[host].order(order);
+            self.hosts[host].write_orders(order, self.migration.clone().filter(|_| host == self.record.primary));
         }
     }
 

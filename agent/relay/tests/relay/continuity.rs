@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use blixard_core::migration::{Order, Step};
 use blixard_core::replication::{CopyReport, CopyState};
 use blixard_core::types::Hash;
 use blixard_host::runner::script::qemu::StartMode;
@@ -65,6 +66,18 @@ fn a_sealed_copy_is_reopened_for_the_next_start() {
     cluster.restart_and_write();
     assert_eq!((cluster.record.lapses, cluster.record.copy), (0, CopyState::InSync));
     cluster.assert_equal();
+}
+
+#[test]
+fn a_sealed_copy_is_not_reopened_during_a_migration() {
+    let mut cluster = Cluster::replicated(3);
+    cluster.stop_guest();
+    cluster.has_quorum = false;
+    cluster.boot_paused();
+    cluster.wait_for(|cluster| cluster.primary().status().may_reopen);
+    let attempt = cluster.record.attempt;
+    cluster.migration = Some(Order { attempt, copy: Some(attempt), step: Step::Release });
+    cluster.wait_for(|cluster| !matches!(cluster.primary().status().report, Some((_, CopyReport::Invalidate))));
 }
 
 #[test]
