@@ -297,7 +297,11 @@ impl<U: Units> Reconciler<U> {
             let wake = deadlines.into_iter().flatten().fold(resync, Ord::min);
             // Rescan after any event, because a VM that has just started creates its volumes.
             let is_requested = self.volumes.next_scan() <= Instant::now();
-            is_scan_due = (is_scan_due && !has_scanned) || is_requested || had_event || self.awaits_new_volumes();
+            is_scan_due = (is_scan_due && !has_scanned) || is_requested || had_event;
+            if self.awaits_new_volumes() {
+                self.volumes.request_soon();
+                is_scan_due = true;
+            }
             let wake = if is_scan_due { wake.min(self.volumes.next_scan()) } else { wake };
             had_event = true;
             tokio::select! {

@@ -10,6 +10,8 @@ use crate::disk_task::DiskTask;
 
 /// Minimum interval between scans, unless one is requested.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval while an instance is about to create its volumes.
+const SHORT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the reconciler waits for a scan, after which it continues with the previous one.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,6 +47,11 @@ impl<U: Units> VolumeScanner<U> {
     /// Makes the next scan due at once.
     pub fn request(&mut self) {
         self.next_scan = Instant::now();
+    }
+
+    /// Makes the next scan due within [`SHORT_SCAN_INTERVAL`].
+    pub fn request_soon(&mut self) {
+        self.next_scan = self.next_scan.min(Instant::now() + SHORT_SCAN_INTERVAL);
     }
 
     /// Scans if that is due, and returns whether it was.

@@ -436,7 +436,7 @@ fn select(
     Ok(found)
 }
 
-/// Returns the volumes of a placed instance. Its host lists new ones only after some seconds.
+/// Returns the volumes of a placed instance. Its host lists new ones only at its next scan.
 fn expected_volumes(instance: proto::Instance) -> Option<proto::Volumes> {
     let proto::Instance { name, node, volumes_host, .. } = instance;
     (!node.is_empty() && node == volumes_host).then(|| proto::Volumes { instance: name, node, ..<_>::default() })
