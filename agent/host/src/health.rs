@@ -53,6 +53,8 @@ enum CheckError {
     Failed(HealthCheck, #[source] ExecError),
     #[error("{0} failed: {1}")]
     NotRun(HealthCheck, #[source] ExecError),
+    #[error("{0} cannot run: {1}; allow it there, or check with exec:true, tcp:// or http://")]
+    Forbidden(HealthCheck, #[source] ExecError),
     #[error("{0}")]
     Starting(String),
     #[error("{0}")]
@@ -65,12 +67,13 @@ impl CheckError {
             ExecError::Failed { status: STARTING, line } if !line.is_empty() => Self::Starting(line),
             ExecError::Failed { status: BROKEN, line } if !line.is_empty() => Self::Broken(line),
             ExecError::Failed { .. } => Self::Failed(check.clone(), error),
+            ExecError::Forbidden(_) => Self::Forbidden(check.clone(), error),
             _ => Self::NotRun(check.clone(), error),
         }
     }
 
     const fn is_broken(&self) -> bool {
-        matches!(self, Self::Broken(_))
+        matches!(self, Self::Broken(_) | Self::Forbidden(..))
     }
 
     /// Returns whether the guest accepted no connection, which is normal during boot.

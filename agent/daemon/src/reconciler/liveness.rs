@@ -75,6 +75,10 @@ fn problem(host: &NodeName, id: &InstanceId, why: Suppressed, error: &str) -> Pr
         Suppressed::CannotCheck => {
             (format!("{host} cannot run the check"), format!("make `ssh` available to the agent on {host}; {restart}"))
         }
+        Suppressed::Forbidden => {
+            let message = format!("the liveness of {id} is not checked: {error}");
+            return Problem::new(ProblemCode::LivenessSuppressed, Subject::Instance(&id.to_string()), message, restart);
+        }
         Suppressed::KillFailed => (
             format!("{host} cannot kill the VM"),
             format!("see `journalctl --unit blixard.service` and `journalctl --dmesg` on {host}"),

@@ -79,6 +79,7 @@ fn to_exec_error(error: GuestAgentError) -> ExecError {
     match error {
         GuestAgentError::Unreachable(_) => ExecError::Unreachable(error.to_string()),
         GuestAgentError::Frozen(cause) => to_exec_error(*cause),
+        GuestAgentError::Refused { command, is_disabled: true, .. } => ExecError::Forbidden(command),
         GuestAgentError::Invalid | GuestAgentError::Refused { .. } => ExecError::GuestAgent(error),
     }
 }
@@ -102,9 +103,11 @@ mod tests {
         );
         let failure = run(guest.directory(), "false", TIMEOUT).await.unwrap_err();
         assert_eq!(failure.to_string(), "exit status 3: n o");
-        guest.respond("guest-exec", json!({ "error": { "desc": "disabled" } }));
+        guest.respond("guest-exec", json!({ "error": { "class": "GenericError", "desc": "no shell" } }));
         let refusal = run(guest.directory(), "false", TIMEOUT).await.unwrap_err();
-        assert_eq!(refusal.to_string(), "qemu-guest-agent rejected guest-exec: disabled");
+        assert_eq!(refusal.to_string(), "qemu-guest-agent rejected guest-exec: no shell");
+        guest.respond("guest-exec", json!({ "error": { "class": "CommandNotFound", "desc": "disabled" } }));
+        assert!(matches!(run(guest.directory(), "false", TIMEOUT).await, Err(ExecError::Forbidden("guest-exec"))));
         run(guest.directory(), "true", TIMEOUT).await.unwrap();
         let absent = run(&guest.directory().join("other"), "true", TIMEOUT).await;
         assert!(matches!(absent, Err(ExecError::Unreachable(_))));

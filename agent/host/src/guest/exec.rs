@@ -60,6 +60,8 @@ pub enum ExecError {
     Login(String),
     #[error(transparent)]
     GuestAgent(GuestAgentError),
+    #[error("the guest's qemu-guest-agent does not allow {0}")]
+    Forbidden(&'static str),
     /// The command has started, and its result is unknown.
     #[error("the connection to the guest was lost")]
     Disconnected,

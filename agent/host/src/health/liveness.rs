@@ -34,6 +34,8 @@ pub enum Suppressed {
     NetworkFault,
     /// The host cannot run the check, so it knows nothing about the guest.
     CannotCheck,
+    /// The guest agent responds, but does not allow commands.
+    Forbidden,
     /// The guest was declared dead, and is still running.
     KillFailed,
 }
@@ -55,7 +57,8 @@ struct Status {
     failures: Failures,
     /// The error of the last check, if this agent has run it.
     error: Option<String>,
-    cannot_check: bool,
+    /// Why the last check could not run, if it says nothing about the guest.
+    obstacle: Option<Suppressed>,
 }
 
 struct Guest {
@@ -110,7 +113,7 @@ impl LivenessChecks {
 
     fn verdicts_at(&mut self, now: BootTime) -> Verdicts {
         let statuses: Vec<Status> = self.guests.values().map(|guest| guest.probe.status.borrow().clone()).collect();
-        let witnesses = || statuses.iter().filter(|status| status.has_passed && !status.cannot_check);
+        let witnesses = || statuses.iter().filter(|status| status.has_passed && status.obstacle.is_none());
         let is_alone = witnesses().count() == 1;
         if witnesses().count() > 1 && witnesses().all(|status| status.failures.count > 0) {
             self.all_failing_at = now;
@@ -124,8 +127,8 @@ impl LivenessChecks {
                 guest.killed_at = None;
                 continue;
             };
-            let suppressed = if status.cannot_check {
-                Some(Suppressed::CannotCheck)
+            let suppressed = if status.obstacle.is_some() {
+                status.obstacle
             } else if !status.has_passed {
                 Some(Suppressed::NeverPassed)
             } else if !failures.is_overdue(timing, self.all_failing_at)
@@ -192,10 +195,13 @@ async fn watch_liveness(
         };
         let now = boot_time::now();
         if let Err(error) = result {
-            status.cannot_check = matches!(error, CheckError::NotRun(_, ExecError::NoSsh(_)));
+            status.obstacle = match error {
+                CheckError::NotRun(_, ExecError::NoSsh(_)) => Some(Suppressed::CannotCheck),
+                CheckError::Forbidden(..) => Some(Suppressed::Forbidden),
+                _ => None,
+            };
             // Failures of the host do not count against the guest once the host can check again.
-            let counted =
-                if before.cannot_check == status.cannot_check { before.failures } else { Failures::default() };
+            let counted = if before.obstacle == status.obstacle { before.failures } else { Failures::default() };
             status.failures = counted.after_failure(began);
             status.error = Some(error.to_string());
             save_failures(status.failures);

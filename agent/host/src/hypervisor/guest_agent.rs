@@ -57,7 +57,7 @@ pub enum GuestAgentError {
     #[error("qemu-guest-agent sent an invalid response")]
     Invalid,
     #[error("qemu-guest-agent rejected {command}: {reason}")]
-    Refused { command: &'static str, reason: String },
+    Refused { command: &'static str, reason: String, is_disabled: bool },
     #[error("cannot thaw the guest's file systems")]
     Frozen(#[source] Box<Self>),
 }
@@ -89,7 +89,7 @@ pub struct CommandExit {
 #[serde(rename_all = "lowercase")]
 enum Response<T> {
     Return(T),
-    Error { desc: String },
+    Error { class: Option<String>, desc: String },
 }
 
 impl GuestAgent {
@@ -143,6 +143,17 @@ impl GuestAgent {
     /// The guest refuses or does not respond.
     pub fn thaw(&mut self) -> Result<(), GuestAgentError> {
         self.execute::<IgnoredAny>("guest-fsfreeze-thaw", &json!({})).map(drop)
+    }
+
+    /// Requests that the guest powers off. It responds only to refuse, which is ignored.
+    ///
+    /// # Errors
+    /// The request cannot be sent.
+    pub fn shut_down(&mut self) -> Result<(), GuestAgentError> {
+        self.send("guest-shutdown", &json!({}))?;
+        // QEMU discards what it has not passed on when the connection closes.
+        _ = self.synchronise();
+        Ok(())
     }
 
     /// Returns the interfaces that have a MAC address.
@@ -240,9 +251,13 @@ impl GuestAgent {
         let line = self.read_line(Instant::now() + timeout, limits::GUEST_AGENT_RESPONSE.max)?;
         match serde_json::from_slice(&line).map_err(|_| GuestAgentError::Invalid)? {
             Response::Return(value) => Ok(value),
-            Response::Error { desc } => {
+            Response::Error { class, desc } => {
                 let reason = abbreviate(&desc, MAX_REASON_BYTES);
-                Err(GuestAgentError::Refused { command, reason })
+                Err(GuestAgentError::Refused {
+                    command,
+                    reason,
+                    is_disabled: class.as_deref() == Some("CommandNotFound"),
+                })
             }
         }
     }

@@ -5,8 +5,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{ExitCause, InstanceId};
@@ -20,12 +21,15 @@ use sd_notify::NotifyState;
 use super::{LauncherError, file_error};
 use crate::account::{self, AccountIds};
 use crate::hypervisor::ControlSocket;
+use crate::hypervisor::guest_agent::GuestAgent;
 use crate::hypervisor::holds::{Connection, Holds};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 use crate::runner::Runner;
 
 /// Interval between shutdown requests. They are repeated because a guest that is still booting misses them.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for each response of the guest agent.
+const GUEST_AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time between SIGTERM and SIGKILL, in which the hypervisor can close its disks.
 const TERM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop waits for the relay to resume a guest that a migration has paused, or that has started paused.
@@ -127,7 +131,9 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
     let mut command = Command::new(&program);
     command.current_dir(&installed.work_dir).env("MAINPID", pid.as_raw_nonzero().to_string());
     command.env_remove("NOTIFY_SOCKET").process_group(0);
+    let mut by_agent = runner.has_guest_agent().then(|| AgentShutdown::new(&installed.work_dir));
     let request = || {
+        by_agent.iter_mut().for_each(AgentShutdown::request);
         // Use QMP first: QEMU serves one client at a time, and the script may stay connected.
         let control = is_qemu.then(|| ControlSocket::of(installed)).flatten();
         let is_delivered = control.is_some_and(|control| control.power_down().is_ok());
@@ -136,6 +142,34 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
         Ok(ShutdownRequest { is_delivered, script })
     };
     wait_for_main(main, deadline, request, wait_error(pid))
+}
+
+/// A shutdown through qemu-guest-agent, which also works if the guest is frozen or ignores its power button.
+struct AgentShutdown {
+    work_dir: PathBuf,
+    /// Returns whether the agent has got the request. It has a thread, so that a guest without an agent stops no later.
+    attempt: Option<JoinHandle<bool>>,
+    is_delivered: bool,
+}
+
+impl AgentShutdown {
+    fn new(work_dir: &Path) -> Self {
+        Self { work_dir: work_dir.to_owned(), attempt: None, is_delivered: false }
+    }
+
+    /// Starts an attempt, unless one is in progress or has succeeded.
+    fn request(&mut self) {
+        if let Some(finished) = self.attempt.take_if(|attempt| attempt.is_finished()) {
+            self.is_delivered = finished.join().unwrap_or(false);
+        }
+        if self.attempt.is_none() && !self.is_delivered {
+            let work_dir = self.work_dir.clone();
+            let attempt = move || {
+                GuestAgent::connect(&work_dir, GUEST_AGENT_TIMEOUT).and_then(|mut agent| agent.shut_down()).is_ok()
+            };
+            self.attempt = thread::Builder::new().spawn(attempt).ok();
+        }
+    }
 }
 
 /// One attempt to request a shutdown.
@@ -224,6 +258,23 @@ fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hypervisor::guest_agent::tests::FakeGuest;
+
+    #[test]
+    fn a_guest_agent_gets_one_shutdown_request_once_it_has_thawed_its_guest() {
+        let guest = FakeGuest::start();
+        guest.state().is_frozen = true;
+        guest.respond("guest-fsfreeze-thaw", "an invalid response");
+        let mut shutdown = AgentShutdown::new(guest.directory());
+        let counts = [(); 3].map(|()| {
+            shutdown.request();
+            while shutdown.attempt.as_ref().is_some_and(|attempt| !attempt.is_finished()) {
+                thread::yield_now();
+            }
+            guest.state().commands.iter().filter(|command| *command == "guest-shutdown").count()
+        });
+        assert_eq!(counts, [0, 1, 1]);
+    }
 
     /// Spawns a process that runs until it is killed.
     fn spawn_idle_process() -> (Child, OwnedFd) {

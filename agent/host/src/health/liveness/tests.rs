@@ -1,6 +1,7 @@
 use blixard_core::types::CheckTiming;
 
 use super::*;
+use crate::hypervisor::guest_agent::tests::FakeGuest;
 
 fn at(second: u64) -> BootTime {
     BootTime(0).after(Duration::from_secs(second))
@@ -47,7 +48,7 @@ async fn an_overdue_guest_is_dead_or_its_restart_is_reported_as_suppressed() {
         (vec![overdue(), passed(99)], "web-0 NetworkFault"),
         (vec![overdue(), never_passed(overdue())], "web-0 dead, web-1 NeverPassed"),
         (vec![never_passed(failing(101, 130))], ""),
-        (vec![Status { cannot_check: true, ..overdue() }], "web-0 CannotCheck"),
+        (vec![Status { obstacle: Some(Suppressed::CannotCheck), ..overdue() }], "web-0 CannotCheck"),
         (vec![Status { error: None, ..overdue() }], ""),
     ] {
         assert_eq!(verdicts(&mut checks(), 131, &guests), expected);
@@ -95,4 +96,17 @@ async fn the_next_agent_continues_the_failures_of_the_same_run_unless_it_was_pau
     drop(listener);
     assert_eq!([agent(0, false).await, agent(0, true).await, agent(0, false).await], [1, 2, 1]);
     assert_eq!(agent(1, false).await, 1);
+}
+
+#[tokio::test]
+async fn a_guest_that_forbids_commands_is_not_restarted() {
+    let guest = FakeGuest::start();
+    guest.respond("guest-exec", r#"{ "error": { "class": "CommandNotFound", "desc": "disabled" } }"#);
+    let access = GuestAccess { guest_agent: Some(guest.directory().to_owned()), ..GuestAccess::default() };
+    let target = CheckTarget { check: "exec:check".parse().unwrap(), timing: CheckTiming::default(), run: 0 };
+    let (sender, mut status) = watch::channel(passed(1));
+    tokio::spawn(watch_liveness(target, move || access.clone(), sender, Arc::default(), watch::Sender::new(0)));
+    status.changed().await.unwrap();
+    let overdue = Status { failures: failing(100, 130).failures, ..status.borrow().clone() };
+    assert_eq!(verdicts(&mut checks(), 131, &[overdue]), "web-0 Forbidden");
 }
