@@ -288,7 +288,7 @@ fn level_of_needs<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
         Need::Bridge(_) | Need::File(_) => 5,
         Need::Link(_) | Need::Mount(_) | Need::Reset => 7,
         Need::Directory(_) => 8,
-        Need::Network(_) => 9,
+        Need::Network(_) | Need::Usb(_) => 9,
     };
     Level(needs.into_iter().map(level).max().unwrap_or(5))
 }

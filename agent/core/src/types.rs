@@ -28,6 +28,7 @@ mod secret;
 mod task;
 mod token;
 mod trust_anchor;
+mod usb;
 mod user;
 
 pub use address::{Address, Server};
@@ -52,6 +53,7 @@ pub use secret::{SecretId, SecretIds};
 pub use task::{TaskId, TaskName};
 pub use token::TokenId;
 pub use trust_anchor::TrustAnchor;
+pub use usb::UsbSelector;
 pub use user::{UserName, UserRole};
 
 /// Maximum length of a VM name. With `-` and a replica number of up to five digits, it is still a DNS label.
@@ -103,7 +105,7 @@ pub enum InvalidValue {
     Check { text: String },
     #[error(
         "{text:?} is not a host requirement: expected bridge:NAME, link:NAME, file:/PATH, directory:/PATH, \
-         mount:/PATH, network:NAME or fence:reset"
+         mount:/PATH, network:NAME, usb:VENDOR:PRODUCT[:SERIAL,…] or fence:reset"
     )]
     Need { text: String },
     #[error("{text:?} is not a range of addresses in one network: expected a value such as 10.0.0.100-10.0.0.199/24")]

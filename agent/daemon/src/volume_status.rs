@@ -31,6 +31,7 @@ pub(crate) mod copies;
 mod declared;
 mod disks;
 mod guests;
+mod images;
 mod job_events;
 mod runs;
 mod set_aside;
@@ -97,7 +98,7 @@ pub async fn run<U: Units>(
         report.booted_runners = booted_runners;
         report.is_complete = Some(is_complete);
         report.problems.splice(..0, disk_problems);
-        report.problems.extend(guests.problems(&run_dir));
+        report.problems.extend(guests.problems(&run_dir, config.name().as_str()));
         supervisor.step(&observed, &mut starting);
         job_events.step(&handle, &observed);
         output.send_replace(report.clone());

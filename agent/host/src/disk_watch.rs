@@ -1,5 +1,6 @@
 //! The disk watch service, which detects full, failed and hanging disks, and resumes the guests that QEMU paused for them.
-//! It also counts and limits the disk IO of these guests, and wakes any that has suspended itself.
+//! It also counts and limits the disk IO of these guests, wakes any that has suspended itself, and looks after the
+//! hardware of those from disk images.
 //!
 //! ```text
 //!   launcher ── disk-watch.sock ──▶ gate disk-watch ──▶ INSTANCE.disk-full, INSTANCE.disk-error ──▶ agent
@@ -14,6 +15,7 @@
 pub mod file_systems;
 mod guest;
 pub mod guest_io;
+pub mod image;
 pub(crate) mod qemu;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,5 +14,7 @@ pub mod share_units;
 pub(crate) mod shares;
 pub(crate) mod socket_access;
 pub mod store_share;
+pub mod usb;
+pub mod user_data;
 pub mod vsock;
 pub mod vsock_client;

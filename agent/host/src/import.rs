@@ -4,6 +4,7 @@
 //! to the instance's directory, so a volume is either complete or absent.
 
 pub mod adopt;
+pub mod boot;
 pub(super) mod directory;
 mod disk;
 mod error;
@@ -26,7 +27,8 @@ use blixard_core::types::InstanceId;
 use blixard_sys::durable;
 use rustix::fs::FlockOperation;
 
-pub use self::disk::{FIRMWARE_VARIABLES, Selection};
+use self::boot::Layout;
+pub use self::disk::{BOOT_DISK, FIRMWARE_VARIABLES, Selection};
 pub use self::error::SourceError;
 use self::workspace::Workspace;
 use crate::account::{AccountError, AccountIds};
@@ -103,6 +105,8 @@ pub struct Contents {
     pub bytes: u64,
     /// The file system's type, if it is known.
     pub file_system: Option<String>,
+    /// Only for a whole disk.
+    pub layout: Option<Layout>,
     /// What was left out, or could not be checked.
     pub warnings: Vec<String>,
 }

@@ -280,6 +280,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         RunDir::vm_disk_full,
         RunDir::vm_disk_error,
         RunDir::vm_disk_io,
+        RunDir::vm_image_faults,
         RunDir::vm_clock_behind,
         RunDir::vm_thaw,
     ] {

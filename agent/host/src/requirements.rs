@@ -1,4 +1,4 @@
-//! Checks which VM requirements (bridges, networks, links, files, directories, mounts and the fence) this host meets.
+//! Checks which VM requirements (bridges, networks, links, files, directories, mounts, USB devices and the fence) this host meets.
 
 pub mod access;
 mod directory_checks;
@@ -8,6 +8,7 @@ use std::path::Path;
 
 use blixard_core::types::Need;
 
+use crate::guest::usb;
 use crate::net::bridge::is_bridge;
 use crate::net::exchange::Status;
 use crate::run_dir::RunDir;
@@ -27,6 +28,7 @@ pub fn met(
         Need::File(_) | Need::Directory(_) => is_readable(need),
         Need::Mount(path) => monitor::is_usable(run_dir, Path::new(path), blixard_sys::boot_time::now()),
         Need::Network(name) => Status::read(run_dir).has_network(name),
+        Need::Usb(selector) => usb::is_available(selector),
         Need::Reset => can_reset,
     };
     needs.into_iter().filter(is_met).collect()

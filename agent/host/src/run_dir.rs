@@ -203,6 +203,10 @@ impl RunDir {
     pub fn vm_disk_io(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.disk-io"))
     }
+    /// Holds the [`ImageFault`](crate::disk_watch::image::ImageFault)s of a running guest that has any.
+    pub fn vm_image_faults(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.image-faults"))
+    }
     /// Exists from the end of a pause for a disk fault or a backup until the agent sets the guest's clock.
     pub fn vm_clock_behind(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.clock-behind"))

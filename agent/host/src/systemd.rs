@@ -224,6 +224,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_disk_full,
             RunDir::vm_disk_error,
             RunDir::vm_disk_io,
+            RunDir::vm_image_faults,
             RunDir::vm_clock_behind,
             RunDir::vm_thaw,
             RunDir::vm_login,

@@ -101,6 +101,10 @@ problem_codes! {
     LivenessSuppressed = "liveness-suppressed", Error;
     LivenessPaused = "liveness-paused", Notice;
     ThawFailed = "thaw-failed", Error;
+    DiskIncompatible = "disk-incompatible", Error;
+    BootLoaderMissing = "boot-loader-missing", Notice;
+    UserDataIgnored = "user-data-ignored", Notice;
+    UsbDeviceMissing = "usb-device-missing", Error;
     DiskSpaceLow = "disk-space-low", Notice;
     DiskFull = "disk-full", Error;
     DiskFailed = "disk-failed", Error;

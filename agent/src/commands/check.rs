@@ -5,12 +5,14 @@ use std::process::ExitCode;
 
 use blixard_core::manifest::ManifestError;
 use blixard_daemon::config::Config;
-use blixard_host::import::seed;
+use blixard_host::import::boot::{Firmware, Hardware, Mismatch};
+use blixard_host::import::{SourceError, seed};
 use blixard_host::launcher;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::progress::Progress;
 use blixard_sys::amounts;
 use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 
 use crate::error::CliError;
 use crate::manifest_file::read_manifest;
@@ -24,6 +26,13 @@ pub struct CheckImageArgs {
     /// Size of the disk that the image must fit, such as 512M or 20G
     #[arg(long, value_name = "SIZE", value_parser = size_mib)]
     size: Option<u64>,
+    /// Firmware that must be able to boot the image
+    #[arg(long, conflicts_with = "cdrom")]
+    firmware: Option<Firmware>,
+    /// Sector size that the image's partition table must be for
+    #[arg(long, value_name = "BYTES", conflicts_with = "cdrom")]
+    #[arg(value_parser = PossibleValuesParser::new(["512", "4096"]).try_map(|bytes| bytes.parse::<u64>()))]
+    sector_size: Option<u64>,
     /// Check a CD-ROM image instead
     #[arg(long, conflicts_with = "size")]
     cdrom: bool,
@@ -32,19 +41,27 @@ pub struct CheckImageArgs {
 }
 
 pub fn check_image(args: &CheckImageArgs) -> Result<ExitCode, CliError> {
-    let CheckImageArgs { file, size, cdrom, output } = args;
-    let checked = if *cdrom {
-        seed::check_cdrom(file)
-    } else {
-        seed::check(file, *size, &std::env::temp_dir(), &Progress::default()).map(|contents| {
-            for warning in &contents.warnings {
-                eprintln!("warning: {}: {warning}", file.display());
-            }
-            contents.bytes.div_ceil(1 << 20)
-        })
-    };
+    let CheckImageArgs { file, cdrom, output, .. } = args;
+    let checked = if *cdrom { seed::check_cdrom(file) } else { check_disk(args) };
     let mib = checked.map_err(|source| CliError::Image { path: file.clone(), source })?;
     output.print_message(&format!("{}: an image of {mib} MiB", file.display()))
+}
+
+/// Returns the disk's size in MiB. A mismatch is an error only with hardware that the arguments state.
+fn check_disk(args: &CheckImageArgs) -> Result<u64, SourceError> {
+    let mut contents = seed::check(&args.file, args.size, &std::env::temp_dir(), &Progress::default())?;
+    let hardware = Hardware { firmware: args.firmware, sector_bytes: args.sector_size };
+    if let Some(mismatch) = contents.layout.and_then(|layout| layout.mismatch(hardware)) {
+        // The guest may boot from another disk.
+        if mismatch != Mismatch::NoBootLoader && hardware != Hardware::default() {
+            return Err(SourceError::Hardware(mismatch));
+        }
+        contents.warnings.push(format!("it {mismatch}\nhint: {}", mismatch.remedy()));
+    }
+    for warning in &contents.warnings {
+        eprintln!("warning: {}: {warning}", args.file.display());
+    }
+    Ok(contents.bytes.div_ceil(1 << 20))
 }
 
 pub fn check_config(file: &Path, output: OutputFormat) -> Result<ExitCode, CliError> {

@@ -29,8 +29,6 @@ use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::{json, text};
 
-/// The volume from which a VM with a disk image boots.
-const BOOT_DISK: &str = "root.img";
 /// Interval between polls of the cluster, and the timeout for the agent to report a volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -147,3 +147,13 @@ fn an_image_passes_only_if_it_fits_its_disk() {
         assert!(code == 1 && err.contains(cause), "{err}");
     }
 }
+
+#[test]
+fn an_image_with_only_boot_code_fails_only_for_uefi() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = write(dir.path(), "disk.raw", [&[0xf4][..], &[0; 509], b"\x55\xaa"].concat());
+    let results =
+        ["--size=1M", "--firmware=bios", "--firmware=uefi"].map(|option| run(&["check-image", &path, option]));
+    assert_eq!(results.each_ref().map(|(code, ..)| *code), [0, 0, 1]);
+    assert!(results[2].2.contains("hint: set image.firmware = \"bios\""), "{results:?}");
+}

@@ -98,7 +98,9 @@ impl fmt::Display for BlockedReason {
                 let model = if *level > 1 { format!("\"x86-64-v{level}\"") } else { "a common model".to_owned() };
                 (
                     format!("it uses its host's CPU model, and {host} has another"),
-                    format!("set services.blixard.cpuModel to {model}, which restarts the VM once"),
+                    format!(
+                        "set the VM's cpuModel, or services.blixard.cpuModel, to {model}, which restarts the VM once"
+                    ),
                 )
             }
             Self::CpuVendor(host) => return write!(f, "the CPU of {host} is from another vendor"),
@@ -123,7 +125,7 @@ impl fmt::Display for Blocker {
             }
             Self::HostShare => "it shares a directory of its host\nhint: keep the data on a volume",
             Self::OldQemu => "its QEMU is older than version 10\nhint: build the VM from NixOS 25.11 or later",
-            Self::Passthrough => "it uses a device of its host\nhint: remove it from microvm.devices",
+            Self::Passthrough => "it uses a device of its host\nhint: remove it from microvm.devices or image.usb",
             Self::ScratchVolume => {
                 "it has a scratch volume, which is not copied\nhint: make it an ordinary volume, or use a tmpfs"
             }

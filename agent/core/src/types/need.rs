@@ -5,14 +5,14 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{InvalidValue, NetworkName, excerpt, text_newtype};
+use super::{InvalidValue, NetworkName, UsbSelector, excerpt, text_newtype};
 
 /// Maximum lengths of an interface name and of a path, in bytes.
 const MAX_LINK: usize = 15;
 const MAX_PATH: usize = 1024;
 
 /// A host resource that a VM requires: `bridge:br-dmz`, `link:eno1`, `file:/run/secrets/db-password`,
-/// `directory:/srv/www`, `mount:/mnt/vms`, `network:backend` or `fence:reset`.
+/// `directory:/srv/www`, `mount:/mnt/vms`, `network:backend`, `usb:10c4:ea60` or `fence:reset`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Need {
@@ -30,6 +30,8 @@ pub enum Need {
     Directory(String),
     /// A private network that the host has set up.
     Network(NetworkName),
+    /// A USB device that is plugged in, and that the VMs' system user can open.
+    Usb(UsbSelector),
 }
 
 impl Need {
@@ -65,6 +67,9 @@ impl FromStr for Need {
             Some(("mount", path)) if is_path(path) => Ok(Self::Mount(path.to_owned())),
             Some(("directory", path)) if is_directory(path) => Ok(Self::Directory(path.to_owned())),
             Some(("network", name)) => name.parse().map(Self::Network),
+            Some(("usb", device)) => {
+                UsbSelector::parse(device).map(Self::Usb).ok_or_else(|| InvalidValue::Need { text: excerpt(text) })
+            }
             Some(("fence", "reset")) => Ok(Self::Reset),
             _ => Err(InvalidValue::Need { text: excerpt(text) }),
         }
@@ -80,6 +85,7 @@ impl fmt::Display for Need {
             Self::Mount(path) => write!(f, "mount:{path}"),
             Self::Directory(path) => write!(f, "directory:{path}"),
             Self::Network(name) => write!(f, "network:{name}"),
+            Self::Usb(device) => write!(f, "usb:{device}"),
             Self::Reset => f.write_str("fence:reset"),
         }
     }
@@ -101,6 +107,8 @@ mod tests {
             "mount:/mnt",
             "fence:reset",
             "network:backend",
+            "usb:10c4:ea60",
+            "usb:303a:1001:F4:12:FA,b 2",
             "directory:/srv/my films",
         ] {
             assert_eq!(text.parse::<Need>().unwrap().to_string(), text);
@@ -111,9 +119,19 @@ mod tests {
             assert!(error.contains("bridge:NAME"), "{text}: {error}");
         }
         assert!(
-            ["file:/a\nb", "mount:mnt", "fence:off", "directory:srv", "directory:/a\nb"]
-                .iter()
-                .all(|text| text.parse::<Need>().is_err())
+            [
+                "file:/a\nb",
+                "mount:mnt",
+                "fence:off",
+                "usb:10c4",
+                "usb:10C4:ea60",
+                "usb:10c4:ea60:",
+                "usb:10c4:ea60:\x1b",
+                "directory:srv",
+                "directory:/a\nb"
+            ]
+            .iter()
+            .all(|text| text.parse::<Need>().is_err())
         );
     }
 }

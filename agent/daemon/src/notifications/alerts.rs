@@ -95,6 +95,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::StatusUnconfirmed
         | Code::NoRedundancy
         | Code::HypervisorOutdated
+        | Code::BootLoaderMissing
+        | Code::UserDataIgnored
         | Code::HostDead
         | Code::LivenessPaused
         | Code::SecretRotationReady
@@ -165,6 +167,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::SharedStorageUnavailable
         | Code::SharedStorageMismatch
         | Code::ShareUnavailable
+        | Code::DiskIncompatible
+        | Code::UsbDeviceMissing
         | Code::AddressConflict
         | Code::HostAddressClaimed
         | Code::AntiSpoofingFailed

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::PathBuf;
 
+use blixard_host::import::FIRMWARE_VARIABLES;
 use blixard_host::runner::declared_volumes::{DeclaredVolume, find};
 use blixard_host::runner::script::Script;
 use blixard_host::shared_storage::SharedStorage;
@@ -53,7 +54,9 @@ struct Images<'a> {
 impl Images<'_> {
     fn compare_with_list(&self, declared: &[DeclaredVolume], script: impl FnOnce() -> Script) -> Vec<Problem> {
         let mut problems: Vec<_> = declared.iter().filter_map(|volume| self.size_problem(volume)).collect();
-        let undeclared: Vec<_> = self.files.keys().filter(|image| find(declared, image).is_none()).collect();
+        let mut undeclared: Vec<_> = self.files.keys().filter(|image| find(declared, image).is_none()).collect();
+        // A guest that has changed to a BIOS keeps its UEFI variables, in case it changes back.
+        undeclared.retain(|image| *image != FIRMWARE_VARIABLES);
         if !undeclared.is_empty() {
             // An image that only the script mentions is made by `preStart`.
             let script = script();
@@ -202,7 +205,7 @@ mod tests {
     fn images_are_compared_with_the_list_and_not_with_the_reservation() {
         let list = r#"#: volume {"image":"a.img","sizeMiB":8,"autoCreate":true}"#;
         let of = |images: &[_]| codes("blixard-volumes", list, 1, images);
-        assert_eq!(of(&[("a.img", 8192)]), [""; 0]);
+        assert_eq!(of(&[("a.img", 8192), ("efivars.img", 528)]), [""; 0]);
         assert_eq!(of(&[("a.img", 4096)]), ["volume-too-small"]);
         assert_eq!(of(&[("a.img", 9216), ("b.img", 1)]), ["volume-size-mismatch", "volume-unused"]);
     }

@@ -18,7 +18,7 @@ use blixard_proto::api::{self as proto, Problem};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::thaw;
+use super::{images, thaw};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A guest's addresses are forgotten after this many polls in a row have failed.
@@ -56,8 +56,8 @@ impl Guests {
         self.0.values().filter_map(|observer| observer.latest.borrow().clone()).collect()
     }
 
-    pub fn problems(&self, run_dir: &RunDir) -> impl Iterator<Item = Problem> {
-        self.0.keys().filter_map(|id| thaw::problem(run_dir, id))
+    pub fn problems(&self, run_dir: &RunDir, host: &str) -> impl Iterator<Item = Problem> {
+        self.0.keys().flat_map(move |id| images::problems(run_dir, host, id).chain(thaw::problem(run_dir, id)))
     }
 }
 
@@ -71,8 +71,14 @@ async fn observe(
     while !runner.is_runnable() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let mut report =
-        proto::GuestReport { instance: id.to_string(), has_display: runner.has_display(), ..<_>::default() };
+    // Without a response of the guest, its static addresses are the best knowledge.
+    let declared: Vec<_> = runner.static_addresses().iter().map(ToString::to_string).collect();
+    let mut report = proto::GuestReport {
+        instance: id.to_string(),
+        has_display: runner.has_display(),
+        addresses: declared.clone(),
+        ..<_>::default()
+    };
     sender.send_replace(report.has_display.then(|| report.clone()));
     if !runner.has_guest_agent() {
         return;
@@ -91,7 +97,7 @@ async fn observe(
             failed_polls = failed_polls.saturating_add(1);
         }
         if failed_polls >= MAX_FAILED_POLLS {
-            report.addresses.clear();
+            report.addresses.clone_from(&declared);
         }
         sender.send_replace(Some(report.clone()));
         tokio::time::sleep(POLL_INTERVAL).await;

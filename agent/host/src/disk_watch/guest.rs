@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::guest_io::{self, IoRecord};
+use super::image::ImageWatch;
 use super::qemu::{self, Cause};
 use super::{DiskError, DiskFull, GuestFaults, notify_agent};
 use crate::account::{AccountIds, KVM_GROUP};
@@ -25,6 +26,7 @@ use crate::hypervisor::holds::{Hold, Holds};
 use crate::hypervisor::qmp::{Monitor, MonitorError};
 use crate::process::oldest;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::runner::Runner;
 use crate::runner::script::qemu::has_writable_disk;
 
 /// Interval between polls. QEMU sends events only to its one client, and a permanent connection would block all others.
@@ -40,7 +42,7 @@ const MIN_RESUME_DELAY: Duration = Duration::from_secs(4);
 const MAX_RESUME_DELAY: Duration = Duration::from_secs(32);
 /// Maximum length of an image's path in a record.
 const MAX_PATH_CHARS: usize = 300;
-const MAX_ERROR_BYTES: usize = 300;
+pub(super) const MAX_ERROR_BYTES: usize = 300;
 
 /// Watches the current run of a VM until it exits. Returns early if there is nothing to watch.
 pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
@@ -62,6 +64,7 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
                     failed_image: None,
                     limits: None,
                     limit_error: None,
+                    image: ImageWatch::new(Runner::of(&installed.unit.runner)),
                 };
                 guest.poll_while(main);
             }
@@ -69,6 +72,7 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
         }
     }
     let _ = fs::remove_file(run_dir.vm_disk_io(id));
+    let _ = fs::remove_file(run_dir.vm_image_faults(id));
     let removed = [run_dir.vm_disk_full(id), run_dir.vm_disk_error(id)].map(|record| fs::remove_file(record).is_ok());
     if removed.contains(&true) {
         notify_agent();
@@ -111,6 +115,7 @@ struct Guest<'a> {
     /// The limits that QEMU is known to enforce.
     limits: Option<DiskLimits>,
     limit_error: Option<String>,
+    image: ImageWatch,
 }
 
 /// An image whose writes QEMU holds back.
@@ -127,6 +132,10 @@ impl Guest<'_> {
             // A poll fails while QEMU starts, exits, hangs or serves another client. The records then stay as they are.
             if let Ok(faults) = self.poll(round.is_multiple_of(POLLS_PER_COUNT)) {
                 record(self.run_dir, id, &faults);
+                if faults.pause().is_none() {
+                    _ = self.ids.with_user(|| self.image.examine_files(&self.installed.work_dir));
+                }
+                self.image.record(self.run_dir, id);
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -147,6 +156,7 @@ impl Guest<'_> {
         // A change of the limits waits for the requests in flight.
         if stalled.is_empty() {
             self.apply_limits(&mut monitor).map_err(io::Error::other)?;
+            self.image.update_hardware(&mut monitor).map_err(io::Error::other)?;
         }
         let mut failures = None;
         if counts_failures || !stalled.is_empty() {

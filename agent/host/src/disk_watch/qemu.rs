@@ -55,27 +55,15 @@ fn image_of(disk: &Value) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
-    use std::os::unix::net::UnixStream;
-
     use super::*;
-
-    /// Returns a monitor that gives these responses, and its other end.
-    fn monitor(responses: &[Value]) -> (Monitor, UnixStream) {
-        let (own, mut qemu) = UnixStream::pair().unwrap();
-        writeln!(qemu, "{}", json!({ "QMP": {} })).unwrap();
-        for response in [json!({})].iter().chain(responses) {
-            writeln!(qemu, "{}", json!({ "return": response })).unwrap();
-        }
-        (Monitor::handshake(own, "qmp".into()).unwrap(), qemu)
-    }
+    use crate::hypervisor::qmp::tests::scripted;
 
     fn images(status: &str, io_status: &str, file: &str) -> Vec<(PathBuf, Cause)> {
         let disks = json!([
             { "io-status": "ok", "inserted": { "file": "other.img" } },
             { "io-status": io_status, "inserted": { "file": file } },
         ]);
-        stalled_images(&mut monitor(&[json!({ "status": status }), disks]).0).unwrap()
+        stalled_images(&mut scripted(&[json!({ "status": status }), disks]).0).unwrap()
     }
 
     #[test]
@@ -101,7 +89,7 @@ mod tests {
                 { "device": "store", "inserted": { "file": "/nix/store/a", "ro": true } },
                 { "device": "vdb", "inserted": { "file": "data.img", "ro": false } },
             ]);
-            failed_requests(&mut monitor(&[disks]).0, &statistics).unwrap()
+            failed_requests(&mut scripted(&[disks]).0, &statistics).unwrap()
         };
         assert_eq!([0, 2].map(failed), [None, Some(("data.img".into(), 2))]);
     }

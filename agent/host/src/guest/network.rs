@@ -63,13 +63,14 @@ pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
 }
 
 /// Returns a guest's addresses, each with port 0: only the declared address if there is one, and otherwise the
-/// cluster-assigned addresses followed by the discovered ones.
+/// cluster-assigned and static addresses, followed by the discovered ones.
 pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
     let declared = [&vm.ready, &vm.live].into_iter().flatten().find_map(|check| check.ip);
     if let Some(ip) = declared {
         return vec![SocketAddr::new(ip, 0)];
     }
-    let assigned = vm.ips().into_iter().map(|ip| SocketAddr::new(ip, 0));
+    let assigned =
+        vm.ips().into_iter().chain(Runner::of(&vm.runner).static_addresses()).map(|ip| SocketAddr::new(ip, 0));
     // A private network drops all other addresses, so a refused check would wait for them until its timeout.
     let on_lans: Vec<_> =
         bridge::taps(vm).into_iter().filter(|tap| !private::is_own(&format!("{tap}/master"))).collect();

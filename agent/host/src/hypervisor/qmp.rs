@@ -147,8 +147,18 @@ pub fn connect(directory: &Path, socket: &str) -> io::Result<UnixStream> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    /// Returns a monitor that gives these responses, and its other end.
+    pub fn scripted(responses: &[Value]) -> (Monitor, UnixStream) {
+        let (own, mut qemu) = UnixStream::pair().unwrap();
+        writeln!(qemu, "{}", json!({ "QMP": {} })).unwrap();
+        for response in [json!({})].iter().chain(responses) {
+            writeln!(qemu, "{}", json!({ "return": response })).unwrap();
+        }
+        (Monitor::handshake(own, "qmp".into()).unwrap(), qemu)
+    }
 
     /// Executes a command against a fake monitor that sends `lines`.
     fn response_to(lines: &str) -> Result<Value, MonitorError> {

@@ -65,7 +65,12 @@ pub fn build(
         return Err(SourceError::Changed);
     }
     built?;
-    Ok(Contents { bytes: size_mib * MIB, file_system: Some("ext4".to_owned()), warnings: survey.warnings() })
+    Ok(Contents {
+        bytes: size_mib * MIB,
+        file_system: Some("ext4".to_owned()),
+        layout: None,
+        warnings: survey.warnings(),
+    })
 }
 
 fn check(workspace: &Workspace<'_>, image: &File) -> Result<(), SourceError> {

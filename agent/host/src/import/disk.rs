@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Stdio;
 
+use super::boot::Layout;
 use super::error::SourceError;
 use super::fields::{be, has, index, le, read_at};
 use super::format::{FLATTEN, Format, HEAD_BYTES, detect};
@@ -21,6 +22,8 @@ const BLKID: Program = Program::new("blkid", "util-linux");
 /// How often a disk may have been compressed.
 const MAX_COMPRESSION_LAYERS: usize = 3;
 
+/// The volume from which a guest with a disk image boots.
+pub const BOOT_DISK: &str = "root.img";
 /// The volume with the variables of a UEFI guest.
 pub const FIRMWARE_VARIABLES: &str = "efivars.img";
 /// The only size with which the firmware can write them.
@@ -111,6 +114,7 @@ pub fn build(
         Selection::FirmwareVariables => None,
     };
     let bytes = range.bytes;
+    let layout = (selection == Selection::WholeDisk).then(|| Layout::of(file, bytes)).transpose()?;
     let is_whole = range.bytes == whole.bytes;
     let copied = if unpacked.is_some() && is_whole {
         None
@@ -123,7 +127,10 @@ pub fn build(
     if !is_pipe && version().map_err(SourceError::Read)? != before {
         return Err(SourceError::Changed);
     }
-    Ok((copied.or(unpacked).expect("the source was copied or unpacked"), Contents { bytes, file_system, warnings }))
+    Ok((
+        copied.or(unpacked).expect("the source was copied or unpacked"),
+        Contents { bytes, file_system, layout, warnings },
+    ))
 }
 
 /// Saves the data of a pipe, unless its first bytes already rule it out.

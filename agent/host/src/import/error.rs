@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use super::boot::Mismatch;
 use crate::files::space::SpaceError;
 use crate::shell::word;
 use crate::volumes::copy::CopyError;
@@ -59,6 +60,8 @@ pub enum SourceError {
         "its disk has {required_mib} MiB, but is declared with {size_mib} MiB\nhint: set its sizeMiB to at least {required_mib}"
     )]
     TooLarge { size_mib: u64, required_mib: u64 },
+    #[error("it {0}\nhint: {hint}", hint = .0.remedy())]
+    Hardware(Mismatch),
     #[error("it contains {kind} and no file system\nhint: {hint}")]
     NoFileSystem { kind: String, hint: &'static str },
     #[error(

@@ -8,7 +8,7 @@ use super::error::SourceError;
 use super::fields::{has, index, le, slice};
 use super::superblock::is_boot_sector;
 
-const SECTOR: u64 = 512;
+pub const SECTOR: u64 = 512;
 const EXTENDED_TYPES: [u64; 3] = [0x05, 0x0f, 0x85];
 const PROTECTIVE_TYPE: u64 = 0xee;
 /// The kernel's limit for one disk.
@@ -38,6 +38,8 @@ pub struct Table {
     pub partitions: Vec<Partition>,
     /// The smallest size of a disk with this table.
     pub disk_bytes: u64,
+    /// The size of the sectors that a GPT is for. An MBR does not show it.
+    pub sector_bytes: Option<u64>,
 }
 
 /// Returns the partition table, which is empty if the disk has none.
@@ -89,7 +91,7 @@ fn dos(read_at: ReadAt<'_>, primary: &[(u64, Partition)]) -> Result<Table, Sourc
         }
     }
     let all = primary.iter().map(|(_, partition)| partition).chain(&partitions);
-    Ok(Table { disk_bytes: all.map(Partition::end).max().unwrap_or(0), partitions })
+    Ok(Table { disk_bytes: all.map(Partition::end).max().unwrap_or(0), partitions, sector_bytes: None })
 }
 
 /// Returns the table whose header is at `header_at`, if its checksums are valid.
@@ -114,7 +116,7 @@ fn gpt(read_at: ReadAt<'_>, header_at: u64, sector: u64) -> io::Result<Option<Ta
         Partition { number, from, bytes: end_of(le(entry, 40, 8)).saturating_sub(from) }
     };
     let partitions = used.map(parse).take(MAX_PARTITIONS).collect();
-    Ok(Some(Table { partitions, disk_bytes: end_of(field(24, 8).max(field(32, 8))) }))
+    Ok(Some(Table { partitions, disk_bytes: end_of(field(24, 8).max(field(32, 8))), sector_bytes: Some(sector) }))
 }
 
 pub fn crc32(data: &[u8]) -> u64 {

@@ -47,6 +47,6 @@ pub fn is_boot_sector(head: &[u8]) -> bool {
     is_fat(head) || has(head, 3, b"NTFS    ") || has(head, 3, b"EXFAT   ")
 }
 
-fn is_fat(head: &[u8]) -> bool {
+pub fn is_fat(head: &[u8]) -> bool {
     (has(head, 54, b"FAT") || has(head, 82, b"FAT32")) && matches!(le(head, 11, 2), 512 | 1024 | 2048 | 4096)
 }

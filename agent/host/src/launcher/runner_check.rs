@@ -17,6 +17,10 @@ pub fn unsupported_reason(runner: &Runner, spec: &VmSpec) -> Option<String> {
     if !runner.devices().is_empty() && (!is_pinned || spec.uses.is_empty()) {
         return Some("the runner passes through a host device; declare the VM with `config` and `host`".to_owned());
     }
+    if let Some(device) = runner.usb_devices().iter().find(|device| !spec.needs.contains(&Need::Usb((*device).clone())))
+    {
+        return Some(format!("the runner uses the USB device {device}; declare the VM with `image`"));
+    }
     // Without the need, the VM would be placed on any host, and fail over while its old host still writes.
     let storage = SharedStorage::of_runner(runner).ok().flatten().map(|storage| storage.mount_point);
     if let Some(mount) = storage.filter(|mount| Need::mount_point(&spec.needs).map(Path::new) != Some(mount)) {

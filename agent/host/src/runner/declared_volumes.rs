@@ -25,6 +25,9 @@ pub struct DeclaredVolume {
     /// Present if the launcher, and not the runner, creates the image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seed: Option<Seed>,
+    /// The size of the sectors that the guest sees, unless it is 512.
+    #[serde(rename = "sectorSize", skip_serializing_if = "Option::is_none")]
+    pub sector_bytes: Option<u64>,
 }
 
 /// The initial contents of a volume.

@@ -3,7 +3,11 @@
 //! microvm.nix lets a module add only scripts, so a list is a script that consists of `#: KEY VALUE` comments.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
+
+use blixard_core::limits;
+use blixard_core::types::UsbSelector;
 
 use super::declared_volumes::DeclaredVolume;
 use super::{Runner, Share, UnreadableFile};
@@ -17,8 +21,13 @@ const DIRECTORY_SHARE_PREFIX: &str = "bin/blixard-directory-share-";
 const SAVED_FILES: &str = "bin/blixard-saved-files";
 pub const SHARED_STORAGE: &str = "bin/blixard-shared-storage";
 const SNAPSHOT_BEFORE_UPDATE: &str = "bin/blixard-snapshot-before-update";
+const STATIC_ADDRESSES: &str = "bin/blixard-static-addresses";
 const STORE_SHARE: &str = "bin/blixard-store-share";
+const USB: &str = "bin/blixard-usb";
 pub(super) const VOLUMES: &str = "bin/blixard-volumes";
+
+/// As in `modules/cluster/usb-refusals.nix`.
+const MAX_USB_DEVICES: usize = 8;
 
 /// A network interface whose addresses the cluster assigns.
 pub struct Interface {
@@ -32,6 +41,18 @@ impl Runner {
         let is_mac = |text: &str| text.len() == 17 && text.bytes().all(|byte| byte == b':' || byte.is_ascii_hexdigit());
         let listed = entries(&self.text(ADDRESSES).unwrap_or_default());
         listed.into_iter().filter(|(mac, _)| is_mac(mac)).map(|(mac, tap)| Interface { mac, tap }).collect()
+    }
+
+    /// Returns the addresses that the runner itself gives to its guest.
+    pub fn static_addresses(&self) -> Vec<IpAddr> {
+        let listed = entries(&self.text(STATIC_ADDRESSES).unwrap_or_default());
+        listed.iter().filter_map(|(_, ip)| ip.parse().ok()).take(limits::GUEST_ADDRESSES.max).collect()
+    }
+
+    /// Returns the USB devices that the host attaches to the running guest.
+    pub fn usb_devices(&self) -> Vec<UsbSelector> {
+        let listed = entries(&self.text(USB).unwrap_or_default());
+        listed.iter().filter_map(|(_, selector)| UsbSelector::parse(selector)).take(MAX_USB_DEVICES).collect()
     }
 
     /// Returns the bridge of each tap that does not use the host's default.

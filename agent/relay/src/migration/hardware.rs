@@ -72,7 +72,7 @@ impl Hardware {
         if let Some((own, other)) = self.address_bits.zip(target.address_bits).filter(|(own, other)| own != other) {
             return Err(failed_with(&format!(
                 "the guest's physical addresses have {own} bits, but would have {other} on the target\n\
-                 hint: append \",host-phys-bits-limit={}\" to services.blixard.cpuModel (set it to \"host\" first if it is null)",
+                 hint: append \",host-phys-bits-limit={}\" to the cpuModel of the VM or the cluster (set it to \"host\" first if it is null)",
                 own.min(other)
             )));
         }
@@ -95,7 +95,7 @@ pub(super) fn check_cpu(source: &CpuFeatures, target: &CpuFeatures) -> Result<()
     });
     let Some(bits) = missing else { return Ok(()) };
     let flags: Vec<_> = cpu_flags::missing(source, target).take(MAX_NAMED_FLAGS).collect();
-    let hint = "set services.blixard.cpuModel to a model that all hosts support";
+    let hint = "set the cpuModel of the VM or the cluster to a model that all hosts support";
     if flags.is_empty() {
         return Err(failed_with(&format!("the target lacks a CPU feature that the guest has ({bits})\nhint: {hint}")));
     }

@@ -6,7 +6,8 @@ use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::declaration::volume_declaration;
-use blixard_host::import::{ImportError, ImportRequest, Selection, prepare_import};
+use blixard_host::import::boot::{Firmware, Hardware};
+use blixard_host::import::{BOOT_DISK, ImportError, ImportRequest, Selection, prepare_import};
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_proto::api as proto;
@@ -14,7 +15,7 @@ use blixard_volume_job::{invalidate_copy, obstacle_to_new_volumes};
 use clap::Args;
 
 use super::meter::with_meter;
-use super::{BOOT_DISK, wait_until_reported};
+use super::wait_until_reported;
 use crate::client::connect;
 use crate::client::lookup::status_at;
 use crate::error::{CliError, CliResult};
@@ -84,6 +85,10 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     invalidate_copy(&config, &instance)?;
     for warning in &contents.warnings {
         eprintln!("warning: {warning}");
+    }
+    let by_default = Hardware { firmware: (image == BOOT_DISK).then_some(Firmware::Uefi), sector_bytes: None };
+    if let Some(mismatch) = contents.layout.and_then(|layout| layout.mismatch(by_default)) {
+        eprintln!("warning: {image} {mismatch}\nhint: {}", mismatch.remedy());
     }
     if !wait_until_reported(options, &instance, config.name()).await? {
         return Err(CliError::Import(ImportError::NotReported(target)));

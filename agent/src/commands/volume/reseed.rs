@@ -1,9 +1,9 @@
 //! `blixard volume reseed`: replaces a disk with a new copy of its source.
 
+use blixard_host::import::BOOT_DISK;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
-use super::BOOT_DISK;
 use super::request::{Place, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;

@@ -140,7 +140,7 @@ impl<'a> Search<'a> {
         let mut request = Request::of(state, id, spec);
         let mut found = self.best(&request, &ranking, &spread, lacks_copy);
         // A standby protects the data even if it cannot run the instance yet.
-        if found.is_none() && spec.volumes.is_replicated() && request.requirements.scarce_runner.take().is_some() {
+        if found.is_none() && spec.volumes.is_replicated() && request.requirements.relax_for_standby() {
             found = self.best(&request, &ranking, &spread, lacks_copy);
         }
         if found.is_some() || !spec.volumes.is_replicated() {

@@ -120,6 +120,15 @@ pub(crate) struct Requirements {
     pub has_firewall: bool,
 }
 
+impl Requirements {
+    /// Drops what an operator can still provide once the primary is lost. Returns whether there was any.
+    pub fn relax_for_standby(&mut self) -> bool {
+        let needs = &mut self.constraints.needs;
+        let devices = needs.extract_if(.., |need| matches!(need, Need::Usb(_))).count();
+        self.scarce_runner.take().is_some() || devices > 0
+    }
+}
+
 /// What an instance needs of a node.
 pub(crate) struct Request {
     pub requirements: Requirements,

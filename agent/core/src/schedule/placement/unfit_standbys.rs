@@ -88,8 +88,12 @@ fn candidate(search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
     let primary = state.volumes_on(id).filter(|primary| state.is_alive(*primary) && is_unfit(search, id))?;
     let spec = state.declaring_vm(id)?.spec;
     let node = search.standby_candidate(id, &spec, primary)?;
-    // A candidate may lack the runner too.
-    search.fits_without_rules(id, node, &Request::of(state, id, &state.next_spec(id)?)).then_some(node)
+    // A candidate may lack the runner or a device too. That is an improvement only over losing the copy.
+    let mut request = Request::of(state, id, &state.next_spec(id)?);
+    if state.nodes()[&state.standby(id)?.node].leaving {
+        request.requirements.relax_for_standby();
+    }
+    search.fits_without_rules(id, node, &request).then_some(node)
 }
 
 /// Unreachable and faulty standbys have their own rules, in [`super::standbys`].

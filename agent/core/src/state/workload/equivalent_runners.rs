@@ -117,7 +117,8 @@ impl State {
         let desired = self.desired_runner(id);
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("a migrating instance is placed");
-        placement.equivalent_runner = desired.filter(|desired| *desired != next_runner && placement.has_runner(desired));
+        placement.equivalent_runner =
+            desired.filter(|desired| *desired != next_runner && placement.has_runner(desired));
         placement.unit.runner = next_runner;
     }
 

@@ -378,7 +378,7 @@ fn outdated_problem(
     let is_tied = placement.request.disk_mib > 0 && !obstacle.awaits_switch();
     let volumes = if is_tied { " (has the instance's volumes)" } else { "" };
     let mut problem = blocked(format!("{node}{volumes}: {obstacle}"));
-    if matches!(obstacle, UnfitReason::Lacks(Need::Network(_))) {
+    if matches!(obstacle, UnfitReason::Lacks(Need::Network(_) | Need::Usb(_))) {
         problem.hint = obstacle.remedy(id, &node);
     }
     Some(problem)

@@ -13,6 +13,7 @@ use blixard_core::types::{AddressRange, AddressSet, Interval, NetworkName};
 use super::Forgery;
 use crate::net::port::{Port, Segment};
 use crate::net::{link, nft, private, routes};
+use crate::runner::Runner;
 
 /// The kinds of NDP packets from whose source address neighbours learn.
 const NDP: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit, nd-router-advert }";
@@ -200,7 +201,9 @@ fn with_firewall(port: &Port<'_>, macs: &BTreeSet<String>, declared: &AddressSet
     }
     let link_local = macs.iter().filter_map(|mac| Some(link::link_local_address(link::parse_mac(mac)?).into()));
     let unspecified = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
-    let known = link_local.chain(unspecified).chain(port.ips.iter().copied()).map(Interval::from);
+    // A guest keeps its static addresses until its restart. Only the runner of a VM from the manifest may name them.
+    let booted = if declared.is_empty() { Vec::new() } else { Runner::of(&port.unit.runner).static_addresses() };
+    let known = link_local.chain(unspecified).chain(port.ips.iter().copied()).chain(booted).map(Interval::from);
     let own = known.chain(declared.intervals()).collect();
     for (number, field) in SENDERS.into_iter().enumerate() {
         let own = nft::addresses(&own, if field.version == 4 { "ip" } else { "ip6" }).unwrap_or_default();

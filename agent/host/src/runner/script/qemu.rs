@@ -10,7 +10,7 @@ use std::process::Command;
 use blixard_core::migration::{Blocker, Mobility};
 
 use super::{Script, fragments, last_line_at};
-use crate::runner::{Runner, SCRATCH};
+use crate::runner::{GUEST_AGENT_SOCKET, Runner, SCRATCH};
 
 /// The oldest major version of QEMU whose write-blocking mirror and migration have been verified.
 pub const MIN_QEMU_VERSION: u64 = 10;
@@ -24,6 +24,9 @@ const PAUSING_ARGUMENTS: &str = " -global virtio-blk-device.werror=stop";
 const INCOMING_VARIABLE: &str = "BLIXARD_INCOMING";
 /// The text becomes one argument, which the kernel limits to 128 KiB.
 const MAX_BYTES: usize = 100 << 10;
+
+/// The properties of a chipset that withdraw suspend and hibernation.
+pub const SLEEP_PROPERTIES: [&str; 2] = ["disable_s3", "disable_s4"];
 
 /// How a launcher must start a hypervisor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +46,9 @@ impl Runner {
     pub fn mobility(&self) -> Option<Mobility> {
         if !self.uses_hypervisor("qemu") {
             return None;
+        }
+        if !self.usb_devices().is_empty() {
+            return Some(Mobility::Blocked(Blocker::Passthrough));
         }
         let shares_store = self.store_share_daemon().is_some();
         Some(self.qemu_script().map_or(Mobility::Blocked(Blocker::Script), |script| script.mobility(shares_store)))
@@ -126,13 +132,30 @@ impl QemuScript {
         shell
     }
 
-    /// Returns the command that runs the script in this `mode`, and so that a failed write pauses the
-    /// guest. Returns `None` if the script should run as it is.
+    /// Returns the command that runs the script in this `mode`, so that a failed write pauses the guest, and so that
+    /// a guest from a disk image cannot sleep. Returns `None` if the script should run as it is.
     pub fn booting(&self, mode: StartMode) -> Option<Command> {
         let paused = if mode == StartMode::Paused { PAUSED_ARGUMENTS } else { "" };
         let pausing = if self.lacks_error_policy() { PAUSING_ARGUMENTS } else { "" };
-        let arguments = [paused, pausing].concat();
+        let mut arguments = [paused, pausing].concat();
+        if let Some(chipset) = self.sleepless_chipset() {
+            arguments.extend(SLEEP_PROPERTIES.map(|property| format!(" -global {chipset}.{property}=1")));
+        }
         (self.runs_as_text() && !arguments.is_empty()).then(|| self.with_arguments("", &arguments))
+    }
+
+    /// Returns the device with the [`SLEEP_PROPERTIES`] of a guest from a disk image, unless the runner sets them itself.
+    pub fn sleepless_chipset(&self) -> Option<&'static str> {
+        if !self.script.contains(GUEST_AGENT_SOCKET) || SLEEP_PROPERTIES.iter().any(|own| self.script.contains(own)) {
+            return None;
+        }
+        let mut machines =
+            self.arguments.iter().rev().filter_map(|argument| argument.strip_prefix("pc-")?.split_once('-'));
+        machines.find_map(|(family, _)| match family {
+            "q35" => Some("ICH9-LPC"),
+            "i440fx" => Some("PIIX4_PM"),
+            _ => None,
+        })
     }
 
     /// Returns whether the guest can start paused, with a monitor through which the relay can resume it.
@@ -240,6 +263,21 @@ mod tests {
         };
         assert_eq!(pauses("id=a,file=a.img,read-only=off"), [true; 2]);
         assert_eq!(["id=a,file=a.img,read-only=on", "id=a,file=a.img,werror=report"].map(pauses), [[false; 2]; 2]);
+    }
+
+    #[test]
+    fn only_a_booting_guest_from_a_disk_image_loses_its_sleep_states() {
+        for (arguments, expected) in [
+            ("-machine pc-q35-10.0 blixard-guest-agent.sock", Some("ICH9-LPC.disable_s3=1")),
+            ("-machine 'pc-i440fx-9.0' blixard-guest-agent.sock", Some("PIIX4_PM.disable_s4=1")),
+            ("-machine pc-q35-10.0 blixard-guest-agent.sock -global ICH9-LPC.disable_s3=0", None),
+            ("-machine pc-q35-10.0", None),
+        ] {
+            let script = parse(format!("#!/bin/sh\nexec qemu-system-x86_64 {arguments}\n")).unwrap();
+            let booting = format!("{:?}", script.booting(StartMode::Running));
+            assert!(booting.contains(expected.unwrap_or("None")), "{booting}");
+            assert!(!format!("{:?}", script.incoming("")).contains("=1"));
+        }
     }
 
     #[test]

@@ -43,6 +43,7 @@ impl fmt::Display for UnfitReason {
                 )
             }
             Self::Lacks(Need::Network(name)) => write!(f, "has not set up the private network {name}"),
+            Self::Lacks(Need::Usb(device)) => write!(f, "has no USB device {device} that VMs can use"),
             Self::CutOff(peer) => write!(f, "its tunnel to {peer} does not work"),
             Self::CannotFilter => write!(f, "cannot install firewall rules"),
             Self::DiskFull => write!(f, "its disk is full"),
@@ -89,6 +90,9 @@ impl UnfitReason {
             Self::Lacks(Need::Directory(path)) => format!("provide {path} on {host}, readable by the VM user"),
             Self::Lacks(Need::Network(_)) => {
                 format!("set services.blixard.tunnel.enable on {host}, or see `blixard status`")
+            }
+            Self::Lacks(Need::Usb(_)) => {
+                format!("plug the device into {host}, and check that its services.blixard.usbDevices has the id")
             }
             Self::CutOff(_) => "repair the tunnel as `blixard status` describes".to_owned(),
             Self::CannotFilter => format!("see `journalctl -u blixard-taps` on {host}"),

@@ -1,12 +1,13 @@
 use super::*;
 use crate::command::NodeInfo;
 use crate::driver::Membership;
+use crate::manifest::VmSpec;
 use crate::membership::removable_nodes;
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
 use crate::replication::{CopyReport, CopyState};
 use crate::schedule::policy::loss::LossEstimator;
 use crate::schedule::{DrainWait, DrainWaits, Pass};
-use crate::state::tests::{DB, Fixture, id, node_info, register};
+use crate::state::tests::{DB, Fixture, db, id, node_info, register};
 
 /// Returns whether a leader that has watched the cluster for this long replaces a standby.
 fn is_replaced_after(fixture: &Fixture, seconds: u64) -> bool {
@@ -87,4 +88,44 @@ fn the_loss_of_the_primary_cancels_the_removal_of_its_standby() {
     fixture.report_copy(2, CopyReport::Sealed);
     fixture.settle();
     assert_eq!(fixture.node_of(DB), Some(2));
+}
+
+const DEVICE: &str = "usb:10c4:ea60";
+
+fn plug_in(fixture: &mut Fixture, node: u64) {
+    fixture.propose(register(node, NodeInfo { capabilities: [DEVICE.parse().unwrap()].into(), ..node_info() }));
+}
+
+/// Returns a cluster in which only the primary has the VM's USB device.
+fn with_one_device() -> Fixture {
+    let mut fixture = Fixture::of_nodes(3);
+    plug_in(&mut fixture, 1);
+    fixture.start_db(&VmSpec { needs: vec![DEVICE.parse().unwrap()], ..db(2) });
+    fixture.report_copy(1, CopyReport::InSync);
+    fixture
+}
+
+#[test]
+fn a_standby_without_the_device_runs_the_instance_once_it_is_plugged_in() {
+    let mut fixture = with_one_device();
+    fixture.lose_node(1);
+    fixture.settle();
+    fixture.report_copy(2, CopyReport::Sealed);
+    fixture.settle();
+    assert_eq!(fixture.node_of(DB), None);
+    plug_in(&mut fixture, 2);
+    fixture.settle();
+    assert_eq!(fixture.node_of(DB), Some(2));
+}
+
+#[test]
+fn a_standby_without_the_device_is_replaced_only_by_a_host_with_one_or_for_its_removal() {
+    let mut fixture = with_one_device();
+    assert!(!is_replaced_after(&fixture, 3600));
+    plug_in(&mut fixture, 3);
+    assert!(is_replaced_after(&fixture, 300));
+
+    let mut fixture = with_one_device();
+    fixture.propose(Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false });
+    assert!(!is_removable(&fixture));
 }

@@ -278,6 +278,8 @@ impl Copies<'_> {
         }
         let hint = if matches!(obstacle, UnfitReason::Cordoned | UnfitReason::Draining) {
             format!("run `blixard node uncordon {host}` when its maintenance is over")
+        } else if matches!(obstacle, UnfitReason::Lacks(_)) {
+            obstacle.remedy(id, &host)
         } else {
             format!("see `blixard node show {host}`")
         };

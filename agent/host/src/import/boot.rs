@@ -1,0 +1,112 @@
+//! Finds out which firmware and which sector size a disk requires. Its contents are untrusted input.
+//!
+//! No file system is read, so a disk with any boot code, or with any FAT partition, passes for that firmware.
+
+use std::fmt;
+use std::fs::File;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::SourceError;
+use super::fields::{has, read_at, slice};
+use super::format::HEAD_BYTES;
+use super::{partitions, superblock};
+
+/// The size of an MBR's code, which the disk's identifier follows.
+const BOOT_CODE_BYTES: usize = 440;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, clap::ValueEnum)]
+pub enum Firmware {
+    Uefi,
+    Bios,
+}
+
+/// How a guest uses a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Hardware {
+    /// `None` if the guest does not boot from the disk.
+    pub firmware: Option<Firmware>,
+    /// `None` stands for 512.
+    pub sector_bytes: Option<u64>,
+}
+
+/// What a firmware finds on a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Layout {
+    has_boot_code: bool,
+    /// Whether it has a file system that UEFI can read.
+    has_uefi_volume: bool,
+    sector_bytes: Option<u64>,
+}
+
+/// Why a guest cannot use a disk. The text continues a sentence that starts with the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Mismatch {
+    NeedsFirmware(Firmware),
+    NeedsSectorBytes(u64),
+    NoBootLoader,
+}
+
+impl Layout {
+    /// Examines the first `bytes` of a raw disk.
+    ///
+    /// # Errors
+    /// The disk cannot be read, or its GPT is damaged.
+    pub fn of(disk: &File, bytes: u64) -> Result<Self, SourceError> {
+        let table = partitions::read(&|at, length| read_at(disk, at, length), bytes)?;
+        let head = read_at(disk, 0, HEAD_BYTES).map_err(SourceError::Read)?;
+        // A hybrid ISO has its FAT file system in a file.
+        let mut has_uefi_volume = superblock::read(&head).is_some_and(|found| matches!(found.kind, "vfat" | "iso9660"));
+        for partition in &table.partitions {
+            has_uefi_volume |= superblock::is_fat(&read_at(disk, partition.from, 512).map_err(SourceError::Read)?);
+        }
+        let has_boot_code =
+            has(&head, 510, b"\x55\xaa") && slice(&head, 0, BOOT_CODE_BYTES).iter().any(|byte| *byte != 0);
+        Ok(Self { has_boot_code, has_uefi_volume, sector_bytes: table.sector_bytes })
+    }
+
+    pub fn mismatch(self, hardware: Hardware) -> Option<Mismatch> {
+        let declared_bytes = hardware.sector_bytes.unwrap_or(partitions::SECTOR);
+        match self.sector_bytes {
+            Some(bytes) if bytes != declared_bytes => return Some(Mismatch::NeedsSectorBytes(bytes)),
+            // The partitions of an MBR are elsewhere with such sectors.
+            None if declared_bytes != partitions::SECTOR => return None,
+            _ => {}
+        }
+        match (hardware.firmware?, self.has_uefi_volume, self.has_boot_code) {
+            (Firmware::Uefi, true, _) | (Firmware::Bios, _, true) => None,
+            (Firmware::Uefi, false, true) => Some(Mismatch::NeedsFirmware(Firmware::Bios)),
+            (Firmware::Bios, true, false) => Some(Mismatch::NeedsFirmware(Firmware::Uefi)),
+            (_, false, false) => Some(Mismatch::NoBootLoader),
+        }
+    }
+}
+
+impl Mismatch {
+    pub fn remedy(self) -> String {
+        match self {
+            Self::NeedsFirmware(Firmware::Bios) => "set image.firmware = \"bios\"".to_owned(),
+            Self::NeedsFirmware(Firmware::Uefi) => "set image.firmware = \"uefi\"".to_owned(),
+            Self::NeedsSectorBytes(bytes) => format!("set image.sectorSize, or that of an extra disk, to {bytes}"),
+            Self::NoBootLoader => {
+                "use the image of a whole, bootable disk, or install a system from image.cdrom".to_owned()
+            }
+        }
+    }
+}
+
+impl fmt::Display for Mismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NeedsFirmware(Firmware::Bios) => f.write_str("has no EFI system partition, so UEFI cannot boot it"),
+            Self::NeedsFirmware(Firmware::Uefi) => f.write_str("has no boot code in its MBR, so a BIOS cannot boot it"),
+            Self::NeedsSectorBytes(bytes) => {
+                write!(f, "is partitioned for {bytes}-byte sectors, and unreadable with others")
+            }
+            Self::NoBootLoader => f.write_str("has neither an EFI system partition nor boot code"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
