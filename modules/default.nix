@@ -35,6 +35,7 @@
     ./cluster/tasks.nix
     ./host/tunnel.nix
     ./host/units.nix
+    ./host/usb.nix
     ./host/vm-files.nix
     ./cluster/vms.nix
     ./cluster/warnings.nix

@@ -10,7 +10,24 @@ let
   cfg = config.services.blixard;
   devices = import ../image/devices.nix { inherit lib; };
   inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
+  addressRefusals = import ./address-refusals.nix { inherit cfg lib; };
+  usbRefusals = import ./usb-refusals.nix { inherit cfg lib; };
   vms = lib.filterAttrs (_: vm: vm.image != null) (lib.defaultTo { } cfg.vms);
+
+  # The hardware that a disk must suit, unless the options do not describe how the guest boots. The agent's BOOT_OVERRIDES has
+  # the same arguments.
+  hardwareOf =
+    image: disk:
+    lib.optionalString
+      (
+        !lib.any (
+          argument: builtins.match "-kernel|-bios|.*[.]logical_block_size.*" argument != null
+        ) image.extraArgs
+      )
+      (
+        " --sector-size ${toString disk.sectorSize}"
+        + lib.optionalString (disk.slot == 0 && image.cdrom == null) " --firmware ${image.firmware}"
+      );
 
   # The images of a VM, each with the arguments that check it.
   imagesOf =
@@ -18,7 +35,7 @@ let
     lib.filter (each: each.file != null) (
       map (disk: {
         file = disk.source;
-        arguments = "--size ${toString disk.sizeMiB}M";
+        arguments = "--size ${toString disk.sizeMiB}M${hardwareOf image disk}";
       }) (devices.disks image)
       ++ [
         {
@@ -70,6 +87,7 @@ let
     inherit (vm) clusterAddresses;
     credentials = vm.credentials != { };
     hostName = vm.hostName != null;
+    "image.interfaces.*.addresses" = devices.staticIps vm.image != [ ];
   };
   setOptions = options: lib.attrNames (lib.filterAttrs (_: lib.id) options);
 
@@ -133,6 +151,30 @@ let
       image.interfaces has more than 8 interfaces.
       Remove some, and use VLANs in the guest.
     ''
+    ++ optional (image.sectorSize != 512 && image.firmware == "bios") ''
+      a BIOS cannot boot from a disk with 4096-byte sectors.
+      Set image.firmware = "uefi", or use an image for 512-byte sectors.
+    ''
+    ++
+      optional (image.diskBus == "sata" && lib.any (disk: disk.sectorSize != 512) (devices.disks image))
+        ''
+          SATA disks have only 512-byte sectors.
+          Set image.diskBus to "virtio" or "scsi".
+        ''
+    ++ optional (image.vhostNet && !vm.kvm) ''
+      image.vhostNet requires KVM.
+      Remove it, or the VM's option kvm.
+    ''
+    ++
+      optional (image.netQueues > 1 && lib.any (interface: interface.model != "virtio") image.interfaces)
+        ''
+          only virtio interfaces have several queues.
+          Remove image.netQueues, or set the model of all interfaces to "virtio".
+        ''
+    ++ optional (image.netQueues > vm.vcpus) ''
+      a guest uses at most one queue for each vCPU.
+      Set image.netQueues to at most ${toString vm.vcpus}.
+    ''
     ++ optional (image.uuid != null && vm.replicas > 1) ''
       its ${toString vm.replicas} replicas cannot all have the same image.uuid.
       Remove image.uuid: each replica gets its own.
@@ -176,7 +218,7 @@ in
         map (text: {
           assertion = false;
           message = "services.blixard.vms.${name}: ${text}";
-        }) (refusals vm)
+        }) (refusals vm ++ addressRefusals name vm ++ usbRefusals name vm)
       ) vms
     )
   );

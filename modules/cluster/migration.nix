@@ -15,11 +15,24 @@ let
     ++ optional (
       vm.config != null && !lib.all isStore microvm.shares
     ) ''only a share of the Nix store with proto = "virtiofs" can migrate. Keep other data on a volume''
+    ++ optional (vm.image.usb or [ ] != [ ]) "a USB device stays on its host. Remove image.usb"
     ++ optional (vm.scratchVolumes != [ ]) "scratch volumes are not copied. Make them ordinary volumes";
 
   assertions =
     name: vm:
-    map (blocker: {
+    optional
+      (
+        vm.stated.cpuModel
+        && (vm.hypervisor != "qemu" || vm.stated.runners || vm.evaluated.config.microvm.cpu or null != null)
+      )
+      {
+        assertion = vm.cpuModel == null;
+        message = ''
+          services.blixard.vms.${name}: cpuModel has no effect with prebuilt runners, microvm.cpu, or a hypervisor other than QEMU.
+          Remove it.
+        '';
+      }
+    ++ map (blocker: {
       assertion = false;
       message = ''
         services.blixard.vms.${name}: migration.live is "always", but ${blocker}, or remove migration.live.
@@ -28,11 +41,11 @@ let
 in
 {
   options.services.blixard.cpuModel = lib.mkOption {
-    type = lib.types.nullOr (lib.types.strMatching "[A-Za-z0-9][A-Za-z0-9_.,+=-]*");
+    inherit (import ../lib/cpu-models.nix { inherit lib; }) type;
     default = null;
     example = "x86-64-v3";
     description = ''
-      CPU model of all QEMU guests that do not set `microvm.cpu`, so that they can migrate between hosts with different
+      Default CPU model of the QEMU guests that do not set `microvm.cpu`, so that they can migrate between hosts with different
       CPUs. Unlike `microvm.cpu`, it keeps KVM. Use the highest of `"x86-64-v2"`, `"x86-64-v3"` and `"x86-64-v4"` that
       all hosts support, or an argument for QEMU's `-cpu`, such as `"EPYC-Rome"`. Either can be followed by QEMU's
       flags, as in `"x86-64-v3,host-phys-bits-limit=39"`. If null, guests see their host's CPU. A change restarts these

@@ -1,7 +1,8 @@
 # Per-VM options of its firewall.
-{ lib, ... }:
+{ config, lib, ... }:
 let
   inherit (lib) mkOption types;
+  inherit (import ../image/devices.nix { inherit lib; }) staticIps;
   prefix = types.strMatching "[0-9a-fA-F]*[.:][0-9a-fA-F.:]+(/[0-9]{1,3})?" // {
     description = "IP address or prefix";
   };
@@ -80,12 +81,13 @@ in
     };
     addresses = mkOption {
       type = types.listOf prefix;
+      apply = own: own ++ lib.subtractLists own (staticIps config.image);
       default = [ ];
       example = [ "192.0.2.50" ];
       description = ''
         Addresses on a LAN that the guest configures itself or has reserved in DHCP. In the rules of other VMs, its name
         stands for them. With a firewall, it can send only from these and from its cluster addresses. A prefix, such as
-        the one for IPv6 autoconfiguration, only permits sending.
+        the one for IPv6 autoconfiguration, only permits sending. Those of {option}`image.interfaces` are included.
       '';
     };
     exempt = mkOption {

@@ -8,6 +8,7 @@ let
     types
     ;
   inherit (import ../lib/private-networks.nix { inherit lib; }) bridgeOf;
+  inherit (import ../lib/ranges.nix { inherit lib; }) isAddress parseInterface;
 
   nullable =
     type: example: description:
@@ -39,7 +40,52 @@ let
       description = "JSON value";
     };
 
+  sectorSize = choice [
+    512
+    4096
+  ];
+  addressList =
+    type: example: description:
+    mkOption {
+      type = types.listOf type;
+      default = [ ];
+      inherit example description;
+    };
+  ip = types.addCheck types.str isAddress // {
+    description = "IP address";
+  };
+  ipWithPrefix = types.addCheck types.str (text: parseInterface text != null) // {
+    description = "IP address with a prefix length";
+  };
+
+  usbDevice.options = {
+    id = mkOption {
+      type = import ../lib/usb-id.nix { inherit lib; };
+      apply = lib.toLower;
+      example = "10c4:ea60";
+      description = "Vendor and product, as {command}`lsusb` shows them.";
+    };
+    serials = mkOption {
+      type = types.listOf (
+        types.strMatching "[-!-+.-~]([- -+.-~]{0,124}[-!-+.-~])?"
+        // {
+          description = "ASCII serial number without commas";
+        }
+      );
+      default = [ ];
+      example = [
+        "00f3a1c2"
+        "00f3b907"
+      ];
+      description = ''
+        Serial numbers of which the device must have one, such as those of the sticks in the primary and the standby. If empty,
+        any device with the id will do.
+      '';
+    };
+  };
+
   extraDisk.options = {
+    sectorSize = sectorSize "Sector size in bytes, which must be the one that the disk was partitioned with.";
     sizeMiB = mkOption {
       type = types.ints.between 1 67108864;
       description = "Size of the disk in MiB. It grows at the next start, and never shrinks.";
@@ -64,6 +110,14 @@ let
       "e1000e"
       "e1000"
     ] "Network card. The Intel cards are for guests without virtio drivers.";
+    addresses = addressList ipWithPrefix [ "192.168.1.20/24" ] ''
+      Static addresses, in place of DHCP or an address from the cluster. They require cloud-init and a single replica, and count
+      as {option}`firewall.addresses`.
+    '';
+    gateway = addressList ip [
+      "192.168.1.1"
+    ] "Default gateways for {option}`addresses`, at most one for each IP version.";
+    dns = addressList ip [ "192.168.1.1" ] "DNS servers for {option}`addresses`.";
   };
 
   image.options = {
@@ -81,6 +135,9 @@ let
         grows its own partitions.
       '';
     };
+    sectorSize = sectorSize ''
+      Sector size of the boot disk in bytes, which must be the one that it was partitioned with. 4096 requires UEFI.
+    '';
     extraDisks = mkOption {
       type = types.attrsOf (types.submodule extraDisk);
       default = { };
@@ -121,6 +178,9 @@ let
           bridge = bridgeOf name;
           mac = null;
           model = "virtio";
+          addresses = [ ];
+          gateway = [ ];
+          dns = [ ];
         }) config.network;
       default = lib.optional (config.network == [ ]) { };
       defaultText = literalMD "one interface on the host's default bridge, unless the VM has a {option}`network`";
@@ -129,6 +189,28 @@ let
         { bridge = "br-wan"; }
       ];
       description = "Network interfaces, at most 8. The position in the list fixes an interface's PCI address.";
+    };
+    vhostNet = mkOption {
+      type = types.bool;
+      default = false;
+      description = "Whether the host's kernel passes the packets of virtio interfaces, instead of QEMU. It requires KVM.";
+    };
+    netQueues = mkOption {
+      type = types.ints.between 1 64;
+      default = 1;
+      description = ''
+        Number of queue pairs of each interface, so that several vCPUs can process its packets. More than one requires that all
+        interfaces are virtio.
+      '';
+    };
+    usb = mkOption {
+      type = types.listOf (types.coercedTo types.str (id: { inherit id; }) (types.submodule usbDevice));
+      default = [ ];
+      example = [ "10c4:ea60" ];
+      description = ''
+        USB devices of the host that the guest gets, at most 8. The VM starts only on a host that has all of them, and cannot
+        migrate live.
+      '';
     };
     cloudInit =
       nullable (types.submodule { freeformType = types.attrsOf json; })

@@ -183,6 +183,13 @@ let
             number, so too low a value slows it down.
           '';
         };
+        cpuModel = mkOption {
+          inherit (import ../lib/cpu-models.nix { inherit lib; }) type;
+          default = cfg.cpuModel;
+          defaultText = literalMD "{option}`services.blixard.cpuModel`";
+          example = "x86-64-v2";
+          description = "CPU model of this QEMU guest. If null, it sees its host's CPU. A change restarts the VM.";
+        };
         memoryMiB = mkOption {
           type = types.ints.positive;
           default =
@@ -388,6 +395,7 @@ let
             lib.genAttrs [
               "runners"
               "vcpus"
+              "cpuModel"
               "memoryMiB"
               "diskMiB"
               "hypervisor"
@@ -426,8 +434,9 @@ let
             )
             ++ map directoryNeed config.directoryShares
             ++ config.storageNeeds
+            ++ map (selector: "usb:${selector}") (imageDevices.usbSelectors config.image)
           );
-          description = "The bridges, networks, links, files, directories and mounts that a host must have to run the VM.";
+          description = "The bridges, networks, links, files, directories, mounts and devices that a host must have to run the VM.";
         };
         guestSystem = mkOption {
           type = types.str;

@@ -1,4 +1,4 @@
-# Gives a QEMU guest the cluster's CPU model. QEMU uses the last -cpu argument, and microvm.nix keeps KVM unless microvm.cpu is set.
+# Gives a QEMU guest its VM's CPU model. QEMU uses the last -cpu argument, and microvm.nix keeps KVM unless microvm.cpu is set.
 model:
 {
   config,

@@ -50,6 +50,7 @@ let
       ]
       && cfg.rendered.networks ? ${name}
       && vm.clusterAddresses
+      && interface.addresses or [ ] == [ ]
     then
       name
     else
@@ -146,7 +147,7 @@ let
           };
         }
         ./addresses.nix
-        (import ./cpu-model.nix cfg.cpuModel)
+        (import ./cpu-model.nix vm.cpuModel)
         ./credentials.nix
         ./grow-volumes.nix
         ./saved-files.nix

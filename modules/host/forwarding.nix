@@ -31,7 +31,7 @@ let
   refusals =
     optional ((forwards || hasFirewalls) && nftables.enable && nftables.flushRuleset) ''
       each reload of nftables would remove the rules of ${
-        if hasFirewalls then "the VMs' firewalls" else users
+        if hasFirewalls then "the VMs' firewalls and static addresses" else users
       } for a moment.
       Set networking.nftables.flushRuleset = false.
     ''

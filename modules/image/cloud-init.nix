@@ -8,6 +8,10 @@
 }:
 let
   inherit (builtins) toJSON;
+  inherit (import ../lib/ranges.nix { inherit lib; }) parseInterface;
+
+  hasStatic = lib.any (interface: interface.addresses != [ ]) interfaces;
+  hasAddresses = hasStatic || vm.addresses != [ ];
 
   ethernet =
     interface:
@@ -18,8 +22,20 @@ let
         to = if lib.hasInfix ":" gateway then "::/0" else "0.0.0.0/0";
         via = gateway;
       };
+      # The gateway of a rented address is often outside its subnet.
+      onLink =
+        gateway:
+        lib.optionalAttrs (!lib.any (own: (parseInterface own).isOnLink gateway) interface.addresses) {
+          on-link = true;
+        };
       addressing =
-        if interface.network == null then
+        if interface.addresses != [ ] then
+          {
+            inherit (interface) addresses;
+            routes = map (gateway: route gateway // onLink gateway) interface.gateway;
+            nameservers.addresses = interface.dns;
+          }
+        else if interface.network == null then
           { dhcp4 = true; }
         else if private != null then
           {
@@ -49,7 +65,7 @@ let
   # Vendor data leaves the user data as the user has written it.
   vendorParts =
     # By default, cloud-init would keep the addresses of the first boot, which the cluster may have given to another VM.
-    lib.optional (vm.addresses != [ ]) {
+    lib.optional hasAddresses {
       type = "text/cloud-config";
       content = "#cloud-config\n${
         toJSON {
@@ -59,6 +75,10 @@ let
           ];
         }
       }";
+    }
+    ++ lib.optional hasStatic {
+      type = "text/cloud-boothook";
+      content = builtins.readFile ./network-updates.sh;
     }
     ++ lib.optional (vm.credentials != { }) {
       type = "text/cloud-boothook";
@@ -78,7 +98,7 @@ in
 // lib.optionalAttrs (vendorParts != [ ]) {
   vendor-data = "#cloud-config-archive\n${toJSON vendorParts}";
 }
-// lib.optionalAttrs (vm.addresses != [ ]) {
+// lib.optionalAttrs hasAddresses {
   network-config = toJSON {
     version = 2;
     ethernets = lib.listToAttrs (map ethernet interfaces);

@@ -12,15 +12,13 @@
   instance,
   disks,
   interfaces,
-  # services.blixard.cpuModel
-  cpuModel,
   # OVMF's code
   uefiFirmware,
   hasCloudInit,
 }:
 let
   inherit (lib) concatMap optional optionals;
-  inherit (vm) image;
+  inherit (vm) cpuModel image;
   names = import ../lib/replica-names.nix { inherit lib; };
   cpuModels = import ../lib/cpu-models.nix { inherit lib; };
 
@@ -47,7 +45,10 @@ let
     # A guest that reports its panic exits, so that the restart policy applies.
     "-device pvpanic -action panic=exit-failure"
     "-device VGA,addr=0x2 -vnc unix:blixard-vnc.sock"
-    "-device qemu-xhci,addr=0x3 -device usb-tablet"
+    # The host attaches the devices of image.usb to the running guest.
+    "-device qemu-xhci,addr=0x3${
+      lib.optionalString (image.usb != [ ]) ",p2=15,p3=15"
+    } -device usb-tablet"
     "-device virtio-serial-pci,addr=0x4"
     "-chardev socket,id=guest-agent,path=blixard-guest-agent.sock,server=on,wait=off"
     "-device virtserialport,chardev=guest-agent,name=org.qemu.guest_agent.0"
@@ -71,10 +72,13 @@ let
         sata = "ide-hd,bus=sata.${toString disk.slot}";
       };
       boot = lib.optionalString (disk.slot == 0) ",bootindex=1";
+      sectors = lib.optionalString (
+        disk.sectorSize == 4096
+      ) ",logical_block_size=4096,physical_block_size=4096";
     in
     [
       (drive "if=none,id=${disk.name},format=raw,discard=unmap,werror=stop,file=${disk.file}")
-      (device "${attachment.${image.diskBus}},drive=${disk.name},serial=${disk.name}${boot}")
+      (device "${attachment.${image.diskBus}},drive=${disk.name},serial=${disk.name}${boot}${sectors}")
     ];
   cdrom = optionals (image.cdrom != null) [
     (drive "if=none,id=cdrom,format=raw,readonly=on,${file image.cdrom}")
@@ -91,10 +95,17 @@ let
     let
       id = "net${toString interface.position}";
       model = if interface.model == "virtio" then "virtio-net-pci" else interface.model;
+      vhost = lib.optionalString (image.vhostNet && interface.model == "virtio") ",vhost=on";
+      queues = lib.optionalString (image.netQueues > 1) ",queues=${toString image.netQueues}";
+      vectors =
+        lib.optionalString (image.netQueues > 1)
+          ",mq=on,vectors=${toString (2 * image.netQueues + 2)}";
     in
     [
-      (option "netdev" "tap,id=${id},ifname=${interface.id},script=no,downscript=no")
-      (device "${model},${address (8 + interface.position)},netdev=${id},mac=${interface.mac},romfile=")
+      (option "netdev" "tap,id=${id},ifname=${interface.id},script=no,downscript=no${vhost}${queues}")
+      (device "${model},${
+        address (8 + interface.position)
+      },netdev=${id},mac=${interface.mac},romfile=${vectors}")
     ];
 in
 machine

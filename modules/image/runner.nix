@@ -21,15 +21,18 @@ let
   volumesOf =
     vm: guestPkgs:
     let
-      ofDisk = disk: {
-        image = disk.file;
-        inherit (disk) sizeMiB;
-        seed =
-          if disk.source != null then
-            { source = "${disk.source}"; }
-          else
-            { imported = disk.slot == 0 && vm.image.cdrom == null; };
-      };
+      ofDisk =
+        disk:
+        {
+          image = disk.file;
+          inherit (disk) sizeMiB;
+          seed =
+            if disk.source != null then
+              { source = "${disk.source}"; }
+            else
+              { imported = disk.slot == 0 && vm.image.cdrom == null; };
+        }
+        // optionalAttrs (disk.sectorSize != 512) { inherit (disk) sectorSize; };
     in
     map ofDisk (devices.disks vm.image)
     ++ optional (vm.image.firmware == "uefi") {
@@ -60,7 +63,6 @@ let
           interfaces
           hasCloudInit
           ;
-        inherit (cfg) cpuModel;
         disks = devices.disks vm.image;
         uefiFirmware = guestPkgs.OVMF.firmware;
       };
@@ -85,7 +87,9 @@ let
           ${lib.concatStringsSep " \\\n  " arguments}
       '';
       "share/microvm/hypervisor" = "qemu\n";
-      "share/microvm/tap-flags" = "vnet_hdr\n";
+      "share/microvm/tap-flags" = "vnet_hdr${
+        lib.optionalString (vm.image.netQueues > 1) " multi_queue"
+      }\n";
       "share/microvm/tap-interfaces" = concatLines (map (interface: interface.id) interfaces);
     }
     // listFile "volumes" (
@@ -94,6 +98,8 @@ let
     )
     // listFile "bridges" (map (interface: "${interface.id} ${interface.bridge}") (having "bridge"))
     // listFile "addresses" (map (interface: "${interface.mac} ${interface.id}") (having "network"))
+    // listFile "static-addresses" (map (ip: "address ${ip}") (devices.staticIps vm.image))
+    // listFile "usb" (map (selector: "device ${selector}") (devices.usbSelectors vm.image))
     // listFile "service" (optional vm.service.enable (toString vm.service.network))
     // listFile "credentials" (lib.mapAttrsToList (name: path: "${name} ${path}") vm.credentials)
     // listFile "cloud-init" (

@@ -1,4 +1,4 @@
-# Translates services.blixard.cpuModel into an argument of QEMU's -cpu.
+# Translates a cpuModel into an argument of QEMU's -cpu.
 { lib }:
 let
   # QEMU has no models for the levels of the x86-64 psABI. It leaves out any flag that the host lacks.
@@ -15,6 +15,7 @@ let
   nameOf = model: lib.head (lib.splitString "," model);
 in
 {
+  type = lib.types.nullOr (lib.types.strMatching "[A-Za-z0-9][A-Za-z0-9_.,+=-]*");
   isX86Level = model: levels ? ${nameOf model};
   toArgument =
     model: levels.${nameOf model} or (nameOf model) + lib.removePrefix (nameOf model) model;

@@ -104,8 +104,43 @@ let
     + lib.foldl' (sum: difference: lib.min 1000000 (sum * base first + difference)) 0 (
       lib.zipListsWith builtins.sub last first
     );
+
+  isAddress =
+    text:
+    let
+      address = parse text;
+    in
+    address != null
+    && (!isV4 address || (format address == text && lib.all (byte: byte < 256) address));
 in
 {
+  inherit isAddress;
+
+  # Parses an interface's address, such as "10.0.0.5/24". Returns null if it is malformed.
+  parseInterface =
+    text:
+    let
+      fields = match "(.*)/([1-9][0-9]{0,2})" text;
+      ip = lib.head fields;
+      own = {
+        first = parse ip;
+        prefix = lib.toInt (lib.last fields);
+      };
+    in
+    if fields == null || !isAddress ip || own.prefix > length own.first * width own.first then
+      null
+    else
+      {
+        inherit ip;
+        isSpecial = lib.elem own.first (special own);
+        isOnLink =
+          other:
+          contains {
+            first = lib.head (edges own);
+            last = lib.last (edges own);
+          } (parse other);
+      };
+
   # Returns the addresses among values of networkd's Gateway=.
   plainAddresses = servers: map format (lib.remove null (map parseServer servers));
 

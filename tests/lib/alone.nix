@@ -14,7 +14,10 @@ module:
       config._module.freeformType = lib.types.lazyAttrsOf lib.types.anything;
       # `services` cannot be freeform, because the module's own options are declared there.
       options.services.avahi = lib.mkOption { type = lib.types.attrs; };
-      options.services.udev.extraRules = lib.mkOption { type = lib.types.lines; };
+      options.services.udev.extraRules = lib.mkOption {
+        type = lib.types.lines;
+        default = "";
+      };
     }
   ];
 }).config

@@ -77,6 +77,62 @@ in
       memoryMiB = 768;
       ready = "exec:grep 1370 /sys/class/net/eth1/mtu && grep 'DNS=.*10.80.0.1' /run/systemd/netif/state && ip route | grep 'via 10.80.0.1' && ip address show eth1 | grep 10.80.0.190/32 && ip route get 10.80.0.1 | grep 'src 10.80.0.2' && ip route get 192.0.2.1 | grep eth0";
     };
+    # The UEFI shell, with a disk that has large sectors.
+    sectors = emulated // {
+      image = {
+        inherit source;
+        sizeMiB = 4;
+        sectorSize = 4096;
+        cloudInitFile = "/srv/user-data";
+      };
+      memoryMiB = 128;
+    };
+    static = emulated // {
+      image = {
+        inherit source;
+        sizeMiB = 1280;
+        cloudInit.ssh_genkeytypes = [ "ed25519" ];
+        interfaces = [
+          {
+            addresses = [
+              "192.168.1.220/24"
+              "fd00:1::220/64"
+            ];
+            gateway = [ "192.0.2.1" ];
+            dns = [ "192.168.1.253" ];
+          }
+        ];
+      };
+      memoryMiB = 768;
+      stopTimeoutSeconds = 600;
+      ready = "tcp://:22";
+    };
+    # It has a BIOS for the same reason as the guest of a_disk_image_runs_under_kvm.
+    appliance = {
+      image = {
+        inherit source;
+        sizeMiB = 1024;
+        firmware = "bios";
+        cloudInit.ssh_genkeytypes = [ "ed25519" ];
+        interfaces = [ { addresses = [ "192.168.1.221/24" ]; } ];
+        usb = [
+          {
+            id = "0403:6001";
+            serials = [
+              "stick-beta"
+              "stick-gamma"
+            ];
+          }
+        ];
+        vhostNet = true;
+        netQueues = 2;
+      };
+      vcpus = 2;
+      cpuModel = "x86-64-v2";
+      memoryMiB = 512;
+      volumes.replicas = 2;
+      ready = "tcp://:22";
+    };
     # An imported machine, with the hardware that Proxmox gives it by default.
     imported = emulated // {
       image = {

@@ -171,7 +171,12 @@ let
       inherit (rendered host) manifest;
     in
     {
-      inherit (manifest) networks privateNetworks services;
+      inherit (manifest)
+        firewalls
+        networks
+        privateNetworks
+        services
+        ;
       vms = lib.mapAttrs (name: vm: {
         entry = removeAttrs manifest.vms.${name} [ "runners" ];
         inherit (lib.head vm.runners) files;
@@ -207,9 +212,14 @@ in
           || uses
           || evaluated.services.blixard.tunnel.enable
           || of.config ? backups
+          || evaluated.services.blixard.usbDevices != [ ]
           || evaluated.services.blixard.sharedStorage.mountPoints != [ ];
       in
-      of // { units = lib.optionalAttrs hasOwn (own host); }
+      of
+      // {
+        units = lib.optionalAttrs hasOwn (own host);
+        udev = evaluated.services.udev.extraRules;
+      }
     )
   ) hosts;
 }

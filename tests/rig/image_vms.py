@@ -43,6 +43,8 @@ def image_manifest(hosts: Sequence[BaseMachine], sources: Mapping[str, str]) -> 
     carried: dict[str, Any] = json.loads(hosts[0].succeed("cat /etc/blixard/manifest.json"))
     if any("backend" in vm.get("addresses", []) for vm in vms.values()):
         carried |= {"privateNetworks": rendered["privateNetworks"], "services": rendered["services"]}
+    if firewalls := {name: own for name, own in rendered["firewalls"].items() if name in vms}:
+        carried["firewalls"] = firewalls
     return carried | {"vms": vms, "networks": rendered["networks"]}
 
 

@@ -126,5 +126,7 @@ def install(machine: BaseMachine, claim: str, agent: Path, runners: dict[str, st
     for name, rendered in own.etc.items():
         text = STAND_IN_RUNNER.sub(lambda found: runners[found[1]], rendered)
         put(machine.root / "etc/blixard" / name, text)
+    if own.udev_rules:
+        put(machine.root / "etc/udev/rules.d/99-local.rules", own.udev_rules)
     machine.binds.append((agent, AGENT))
     (machine.root / "usr/local/bin/blixard").symlink_to(AGENT)

@@ -5,7 +5,8 @@
     hosts    for each host, what differs
 
 A host has a `config` (the tables of config.toml), a `manifest`, and the `units` that it has besides or instead of those
-in tests/rendered/units, each as a list of lines. `config` and `units` are split key by key. A manifest is never split.
+in tests/rendered/units, each as a list of lines. It may have `udev` rules. `config` and `units` are split key by key.
+A manifest is never split.
 """
 
 import json
@@ -24,6 +25,7 @@ class HostFiles:
 
     etc: dict[str, str]  # in /etc/blixard
     units: dict[str, str]  # in /etc/systemd/system
+    udev_rules: str
 
 
 def names() -> list[str]:
@@ -73,6 +75,7 @@ def _files(host: Table) -> HostFiles:
     return HostFiles(
         etc={"config.toml": toml_text(host["config"]), "manifest.json": json_text(host["manifest"])},
         units={name: "".join(line + "\n" for line in lines) for name, lines in host["units"].items()},
+        udev_rules="".join(line + "\n" for line in host.get("udev", [])),
     )
 
 

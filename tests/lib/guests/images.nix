@@ -26,6 +26,15 @@ let
     };
   has = text: file: lib.hasInfix text file;
   run = replicas: (lib.head replicas)."bin/microvm-run";
+  static = interface: {
+    cloudInit = { };
+    interfaces = [ interface ];
+  };
+  stick = serials: {
+    id = "10c4:ea60";
+    inherit serials;
+  };
+  beside = image: options: { host.services.blixard.vms.other = (withImage image options).vm; };
 in
 {
   "an image with cloud-init gets addresses, and can migrate" =
@@ -97,6 +106,92 @@ in
     // {
       host.services.blixard.cpuModel = "EPYC-Rome";
     };
+  "an image has its own CPU model" =
+    honoured { } { cpuModel = null; } (_: replicas: has "-cpu host" (run replicas))
+    // {
+      host.services.blixard.cpuModel = "EPYC-Rome";
+    };
+  "a disk with large sectors is declared and checked with them" =
+    withImage { sectorSize = 4096; } { }
+    // {
+      holds =
+        { host, ... }:
+        let
+          inherit (lib.head host.services.blixard.vms.web.runners) files;
+        in
+        has "logical_block_size=4096" files."bin/microvm-run"
+        && has "\"sectorSize\":4096" files."bin/blixard-volumes"
+        && has "--sector-size 4096 --firmware uefi" (lib.head host.services.blixard.imageChecks)
+        .buildCommand;
+    };
+  "large sectors with a BIOS" = refused "BIOS cannot boot" {
+    sectorSize = 4096;
+    firmware = "bios";
+  } { };
+  "large sectors on SATA" = refused "only 512-byte" {
+    sectorSize = 4096;
+    diskBus = "sata";
+  } { };
+  "a static address replaces the cluster's, and is known to firewalls" =
+    withImage (static { addresses = [ "172.20.0.5/24" ]; }) { }
+    // {
+      holds =
+        { entry, host, ... }:
+        !(entry ? addresses)
+        && host.services.blixard.rendered.manifest.firewalls.web.addresses == [ "172.20.0.5" ];
+    };
+  "a static address without cloud-init" = refused "only through cloud-init" {
+    interfaces = [ { addresses = [ "172.20.0.5/24" ]; } ];
+  } { };
+  "replicas with one static address" = refused "cannot all have the address" (static {
+    addresses = [ "172.20.0.5/24" ];
+  }) { replicas = 2; };
+  "a broadcast address" = refused "broadcast" (static { addresses = [ "172.20.0.255/24" ]; }) { };
+  "a gateway without an address" = refused "no static address" (static {
+    gateway = [ "172.20.0.1" ];
+  }) { };
+  "a static address in a range" =
+    refused "in the range" (static { addresses = [ "172.20.0.5/24" ]; }) { }
+    // {
+      host.services.blixard.networks.br-lab.addresses = [ "172.20.0.2-172.20.0.9/24" ];
+    };
+  "two VMs with one static address" =
+    refused "also an address of the VM" (static { addresses = [ "fd07::5/64" ]; }) { }
+    // beside (static { addresses = [ "FD07:0::5/64" ]; }) { };
+  "a USB device is a need, and its hosts grant it" =
+    withImage {
+      usb = [
+        "1A86:55D4"
+        (stick [
+          "a"
+          "b:1"
+        ])
+      ];
+    } { }
+    // beside { usb = [ (stick [ "c" ]) ]; } { }
+    // {
+      holds =
+        { entry, host, ... }:
+        entry.needs == [
+          "usb:1a86:55d4"
+          "usb:10c4:ea60:a,b:1"
+        ]
+        && has "==\"55d4\", OWNER" host.services.udev.extraRules;
+    };
+  "two VMs with one USB device" =
+    refused "two declarations" { usb = [ (stick [ "a" ]) ]; } { }
+    // beside { usb = [ (stick [ ]) ]; } { };
+  "one USB device twice" = refused "two declarations" { usb = lib.replicate 2 "10c4:ea60"; } { };
+  "replicas with one USB device" = refused "cannot share" { usb = [ "10c4:ea60" ]; } {
+    replicas = 2;
+  };
+  "a USB device that must migrate" = refused "stays on its host" { usb = [ "10c4:ea60" ]; } {
+    migration.live = "always";
+  };
+  "queues on an Intel card" = refused "only virtio" {
+    netQueues = 2;
+    interfaces = [ { model = "e1000"; } ];
+  } { vcpus = 2; };
   "each image is checked by the build" = withImage { cdrom = source; } { } // {
     holds = { host, ... }: lib.length host.services.blixard.imageChecks == 2;
   };

@@ -18,7 +18,7 @@ HERE = Path(__file__).resolve().parent
 BOOT_MODULES = ["virtio_pci", "virtio_blk", "virtio_net", "virtio_console", "virtio-rng", "crc32c", "ext4", "bridge",
                 "tun", "macvtap", "vhost_net", "vhost_vsock"]
 LATER_MODULES = ["btrfs", "i6300esb", "iTCO_wdt", "kvm_amd", "kvm_intel", "nf_tables", "nfsd", "nfsv4", "softdog", "xfs",
-                 "nft_chain_nat", "nft_ct", "nft_masq", "vxlan", "wireguard"]
+                 "nft_chain_nat", "nft_ct", "nft_masq", "vxlan", "wireguard", "xhci_pci", "ftdi_sio"]
 MASKED = ["ldconfig.service", "serial-getty@.service", "getty-static.service", "systemd-hwdb-update.service",
           "systemd-journal-catalog-update.service", "systemd-logind.service", "systemd-firstboot.service",
           "systemd-sysusers.service", "modprobe@drm.service", "modprobe@efi_pstore.service"]

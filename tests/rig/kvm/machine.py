@@ -45,6 +45,7 @@ class KvmMachine(BaseMachine):
         self.binds: list[tuple[Path, str]] = []  # files of this machine, and the paths of their copies on the host
         self.file_system = "ext4"  # of /var/lib/blixard
         self.devices: list[str] = []  # the chipset always has Intel's TCO watchdog
+        self.raw_disks: list[Path] = []  # files that are too large for `binds`, as /dev/vdc and so on
         self.kernel_parameters = [*KERNEL_PARAMETERS, OWN_ADDRESSES_ONLY]
         self.off_at: float | None = None  # on the observer's clock
         self._boot = boot
@@ -102,6 +103,8 @@ class KvmMachine(BaseMachine):
             "-drive", "if=virtio,file=root.qcow2,discard=unmap", "-drive", "if=virtio,file=data.qcow2,discard=unmap",
             "-serial", "stdio", "-qmp", "unix:qmp,server=on,wait=off", "-chardev", f"socket,id=commands,fd={port}",
         ]
+        for file in self.raw_disks:
+            command += ["-drive", f"if=virtio,file={file},format=raw,readonly=on"]
         devices = ["virtio-rng", "virtio-serial", "virtserialport,chardev=commands", *self.devices]
         for index, cable in enumerate(self._cables, 1):
             command += ["-netdev", f"tap,id=net{index},ifname={cable},script=no,downscript=no"]

@@ -16,7 +16,7 @@ PACKAGES = [
     "qemu-system-x86", "qemu-utils", "socat", "sqlite3", "systemd-sysv", "tiny-initramfs", "udev", "xfsprogs",
     "dnsmasq-base", "iperf3", "iputils-ping", "wireguard-tools",
 ]
-UNUSED_DRIVERS = ["gpu", "iio", "infiniband", "media", "net/ethernet", "net/wireless", "scsi", "staging", "usb"]
+UNUSED_DRIVERS = ["gpu", "iio", "infiniband", "media", "net/ethernet", "net/wireless", "scsi", "staging"]
 EXCLUDED = ["/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/man/*", "*/kernel/sound/*",
             *(f"*/kernel/drivers/{driver}/*" for driver in UNUSED_DRIVERS)]
 

@@ -50,6 +50,7 @@ with subtest("the source seeds a volume of the declared size, and the guest read
     # The firmware connects only the disks that it boots from.
     config = uefi_shell(alpha, VM, "connect -r", "map -r", r"type fs0:\network-config")
     assert f'"addresses":["{address}/24"]' in config.replace("\n", ""), config
+    assert "root.img" in wait_for_problem(alpha, "boot-loader-missing")["message"]
 
 with subtest("the firmware's variables follow a live migration, and the copy stays in sync"):
     uefi_shell(alpha, VM, f'setvar {VARIABLE} -nv -bs ="kept"')

@@ -1,9 +1,8 @@
 """A Debian cloud image under the module's runner: its first boot, a live migration, a failover, and a restore."""
 
-import base64
-
 from browser import Browser, open_display
 from cloud_image import cloud_image
+from guest_agent import GuestAgent
 from image_vms import image_manifest
 
 time_limit(3600)
@@ -12,30 +11,12 @@ VM = "debian-0"
 BOOT_TIMEOUT = 900
 SLOW_HOOK = "#!/bin/sh\n[ $1 = thaw ] || timeout 50 tail -f /dev/null || true\n"
 SOURCE = "/opt/images/debian.qcow2"
+agent = GuestAgent(VM).send
+guest = GuestAgent(VM).run
 
 
 def shown(host):
     return row(status(host)["vms"], "instance", VM)
-
-
-def agent(host, *requests):
-    """Sends commands to the guest agent on one connection, past Blixard. Returns the last result."""
-    lines = [json.dumps({"execute": command, "arguments": arguments}) for command, arguments in requests]
-    socket = f"/var/lib/blixard/vms/{VM}/blixard-guest-agent.sock"
-    synchronise = json.dumps({"execute": "guest-sync", "arguments": {"id": 4242}})
-    output = host.succeed(
-        f"coproc socat - UNIX:{socket}; echo '{synchronise}' >&${{COPROC[1]}}\n"
-        "until read -r line <&${COPROC[0]} && [[ $line == *4242* ]]; do :; done\n"
-        + "".join(f"echo {shlex.quote(line)} >&${{COPROC[1]}}; read -r line <&${{COPROC[0]}}\n" for line in lines)
-        + 'kill $COPROC_PID; echo "$line"', timeout=MAX_WAIT)
-    return json.loads(output)["return"]
-
-
-def guest(host, command):
-    pid = agent(host, ("guest-exec", {"path": "/bin/sh", "arg": ["-ec", command], "capture-output": True}))["pid"]
-    ended = wait_for(command, lambda: agent(host, ("guest-exec-status", {"pid": pid})), lambda seen: seen["exited"])
-    assert ended["exitcode"] == 0, (command, base64.b64decode(ended.get("err-data", "")))
-    return base64.b64decode(ended.get("out-data", "")).decode().strip()
 
 
 def wait_until_ready(alive):

@@ -2,7 +2,7 @@
 
 import struct
 
-from image_vms import boot_sector, image_manifest, write
+from image_vms import boot_sector, image_manifest, uefi_shell, write
 
 hosts = [alpha, beta]
 SECTOR = 2048
@@ -39,7 +39,8 @@ with subtest("it boots from SCSI after the import that the hint names"):
     write(home, "/srv/disk.raw", boot_sector("imported disk"))
     home.succeed("cd /srv; truncate -s 2M disk.raw; qemu-img convert -O qcow2 disk.raw disk.qcow2")
     assert "--whole-disk" in home.fail("blixard volume import other /srv/disk.qcow2 2>&1")
-    assert "image.sizeMiB = 2" in home.succeed("cat /srv/disk.qcow2 | blixard volume import imported - --whole-disk")
+    said = home.succeed("cat /srv/disk.qcow2 | blixard volume import imported - --whole-disk 2>&1")
+    assert "image.sizeMiB = 2" in said and 'image.firmware = "bios"' in said, said
     alpha.succeed("blixard vm start imported")
     wait_for_line("imported-0", "imported disk$")
     sizes = home.succeed("cd /var/lib/blixard/vms/imported-0; stat -c %s root.img disk1.img").split()
@@ -68,3 +69,12 @@ with subtest("the disk boots once it has a system"):
     primary.succeed("dd if=/srv/system of=/var/lib/blixard/vms/installer-0/root.img conv=notrunc")
     alpha.succeed("blixard vm start installer")
     wait_for_line("installer-0", "installed system$")
+
+with subtest("UEFI finds the partition of a disk with large sectors, and user data without a header is reported"):
+    for host in hosts:
+        host.succeed("cd /srv; truncate -s 4M large; printf 'g\\nn\\n\\n\\n\\nw\\n' | fdisk -b 4096 large; chmod 644 large")
+        write(host, "/srv/user-data", b"password: hunter2\n")
+    assert "image.sectorSize" in alpha.fail("blixard check-image /srv/large --sector-size 512 2>&1")
+    apply(alpha, image_manifest(hosts, {"sectors": "/srv/large"}))
+    assert "/srv/user-data" in wait_for_problem(alpha, "user-data-ignored")["message"]
+    assert "HD(1,GPT" in uefi_shell(alpha, "sectors-0", "map -r").replace("\n", "")
