@@ -1,12 +1,12 @@
 //! Finds out whether cloud-init would ignore a guest's user data. That may be a secret, so no result contains any of it.
 
-use std::collections::BTreeMap;
+mod yaml;
+
 use std::fmt;
 
 use blixard_core::limits;
 use blixard_sys::input;
 use flate2::read::MultiGzDecoder;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 /// The beginnings that cloud-init recognises, apart from that of a plain cloud-config.
@@ -21,8 +21,6 @@ const OTHER_HEADERS: [&str; 7] = [
 ];
 /// How far cloud-init looks for the header of a MIME archive.
 const HEAD_BYTES: usize = 4096;
-/// The parser's time grows with the square of the nesting.
-const MAX_BRACKETS: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Defect {
@@ -43,7 +41,9 @@ impl fmt::Display for Defect {
             Self::Utf16 => "it is encoded in UTF-16 instead of UTF-8",
             Self::NotUtf8 => "it is not encoded in UTF-8",
             Self::DamagedGzip => "its gzip data is truncated or damaged",
-            Self::InvalidYaml { line: Some(line) } => return write!(f, "it is invalid YAML at line {line}"),
+            Self::InvalidYaml { line: Some(line) } => {
+                return write!(f, "it is invalid YAML at line {line}; look for a tab, or a value that needs quotes");
+            }
             Self::InvalidYaml { line: None } => "it is invalid YAML, or has several documents",
             Self::NotMapping => "its YAML does not consist of keys and values",
         })
@@ -63,32 +63,20 @@ pub fn defect(data: &[u8]) -> Option<Defect> {
 }
 
 fn of_text(data: &[u8]) -> Option<Defect> {
-    let text = match (data, str::from_utf8(data)) {
-        ([0xef, 0xbb, 0xbf, ..], _) => return Some(Defect::ByteOrderMark),
-        ([0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'#', 0, ..] | [0, b'#', ..], _) => return Some(Defect::Utf16),
-        (_, Err(_)) => return Some(Defect::NotUtf8),
-        (_, Ok(text)) => text,
+    let text = match data {
+        [0xef, 0xbb, 0xbf, ..] => return Some(Defect::ByteOrderMark),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'#', 0, ..] | [0, b'#', ..] => return Some(Defect::Utf16),
+        _ => String::from_utf8_lossy(data),
     };
     let head = text.trim_start().chars().take(HEAD_BYTES).collect::<String>().to_lowercase();
     if head.is_empty() || head.contains("mime-version:") || OTHER_HEADERS.iter().any(|other| head.starts_with(other)) {
         None
     } else if head.starts_with("#cloud-config") {
-        of_yaml(text)
+        str::from_utf8(data).map_or(Some(Defect::NotUtf8), yaml::defect)
     } else {
         // JSON cannot have a header, so a notice about Ignition's configuration could never be cleared.
         (!(head.starts_with('{') && text.contains("\"ignition\""))).then_some(Defect::NoHeader)
     }
-}
-
-#[expect(clippy::zero_sized_map_values, reason = "only the shape is checked")]
-fn of_yaml(text: &str) -> Option<Defect> {
-    if text.matches(['[', '{']).count() > MAX_BRACKETS {
-        return None;
-    }
-    if let Err(error) = serde_norway::from_str::<IgnoredAny>(text) {
-        return Some(Defect::InvalidYaml { line: error.location().map(|at| at.line()) });
-    }
-    serde_norway::from_str::<Option<BTreeMap<String, IgnoredAny>>>(text).is_err().then_some(Defect::NotMapping)
 }
 
 #[cfg(test)]

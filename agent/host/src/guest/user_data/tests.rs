@@ -19,6 +19,7 @@ fn whatever_cloud_init_reads_has_no_defect() {
         "\n #Cloud-Config\r\npackages:\r\n  - nginx\r\n",
         "#cloud-config\nruncmd: [\n\"a\nb\"\n]\nkey: |\n  no final line break",
         "#cloud-config\n1: &a !!binary AA==\n1: [cat, -, *a]\n",
+        "#cloud-config\n#\t\na: ['\t?', ~, -1, 1.5, true]\nb: |\n  x\n  \ty\nc: http://a/b?c\n? d\n",
         "## template: jinja\n#cloud-config\n{% if x %}\n",
         "#!/bin/sh\n[ a: b: c\n",
         "#cloud-config-archive\n- a\n",
@@ -27,6 +28,7 @@ fn whatever_cloud_init_reads_has_no_defect() {
     ] {
         assert_eq!([defect(text.as_bytes()), defect(&gzip(text.as_bytes()))], [None; 2], "{text}");
     }
+    assert_eq!(defect(b"#!/bin/sh\n# caf\xe9\n"), None);
 }
 
 #[test]
@@ -45,6 +47,10 @@ fn whatever_cloud_init_ignores_has_its_cause() {
         (b"#cloud-config\na: 1\n---\nb: 2\n", Defect::InvalidYaml { line: None }),
     ] {
         assert_eq!([defect(data), defect(&gzip(data))], [Some(expected); 2]);
+    }
+    for line in ["a: {{ name }}", "a: !Secret", "a:\tb", "a: b\t", "a: [wget, http://a/b?c=d]"] {
+        let found = defect(format!("#cloud-config\n{line}\n").as_bytes());
+        assert_eq!(found, Some(Defect::InvalidYaml { line: Some(2) }), "{line}");
     }
     assert_eq!(defect(&gzip(b"#cloud-config\n")[..20]), Some(Defect::DamagedGzip));
 }
