@@ -113,7 +113,8 @@ impl ImageWatch {
     }
 }
 
-fn declared_disks(runner: &Runner) -> Vec<(String, Hardware)> {
+/// Returns how the guest uses each of its disks, as far as that is known.
+pub fn declared_disks(runner: &Runner) -> Vec<(String, Hardware)> {
     let script = runner.script();
     if BOOT_OVERRIDES.iter().any(|argument| script.contains(argument)) {
         return Vec::new();

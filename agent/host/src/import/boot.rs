@@ -14,6 +14,8 @@ use super::{partitions, superblock};
 
 /// The size of an MBR's code, which the disk's identifier follows.
 const BOOT_CODE_BYTES: usize = 440;
+/// How the generic MBRs of parted and of Windows begin. They only start the active partition.
+const CHAIN_LOADERS: [&[u8]; 2] = [b"\xfa\xb8\x00\x10\x8e\xd0\xbc\x00\xb0", b"\x33\xc0\x8e\xd0\xbc\x00\x7c\x8e\xc0"];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, clap::ValueEnum)]
 pub enum Firmware {
@@ -36,6 +38,7 @@ pub struct Layout {
     has_boot_code: bool,
     /// Whether it has a file system that UEFI can read.
     has_uefi_volume: bool,
+    has_partitions: bool,
     sector_bytes: Option<u64>,
 }
 
@@ -57,12 +60,15 @@ impl Layout {
         let head = read_at(disk, 0, HEAD_BYTES).map_err(SourceError::Read)?;
         // A hybrid ISO has its FAT file system in a file.
         let mut has_uefi_volume = superblock::read(&head).is_some_and(|found| matches!(found.kind, "vfat" | "iso9660"));
+        let mut sector_bytes = table.sector_bytes;
         for partition in &table.partitions {
-            has_uefi_volume |= superblock::is_fat(&read_at(disk, partition.from, 512).map_err(SourceError::Read)?);
+            let start = read_at(disk, partition.from, HEAD_BYTES).map_err(SourceError::Read)?;
+            has_uefi_volume |= superblock::is_fat(&start);
+            // An MBR does not state its unit, but a file system at this offset confirms it.
+            sector_bytes = sector_bytes.or_else(|| superblock::read(&start).map(|_| partitions::SECTOR));
         }
-        let has_boot_code =
-            has(&head, 510, b"\x55\xaa") && slice(&head, 0, BOOT_CODE_BYTES).iter().any(|byte| *byte != 0);
-        Ok(Self { has_boot_code, has_uefi_volume, sector_bytes: table.sector_bytes })
+        let has_partitions = !table.partitions.is_empty();
+        Ok(Self { has_boot_code: has_boot_code(&head), has_uefi_volume, has_partitions, sector_bytes })
     }
 
     pub fn mismatch(self, hardware: Hardware) -> Option<Mismatch> {
@@ -70,7 +76,7 @@ impl Layout {
         match self.sector_bytes {
             Some(bytes) if bytes != declared_bytes => return Some(Mismatch::NeedsSectorBytes(bytes)),
             // The partitions of an MBR are elsewhere with such sectors.
-            None if declared_bytes != partitions::SECTOR => return None,
+            None if self.has_partitions && declared_bytes != partitions::SECTOR => return None,
             _ => {}
         }
         match (hardware.firmware?, self.has_uefi_volume, self.has_boot_code) {
@@ -80,6 +86,13 @@ impl Layout {
             (_, false, false) => Some(Mismatch::NoBootLoader),
         }
     }
+}
+
+fn has_boot_code(mbr: &[u8]) -> bool {
+    if CHAIN_LOADERS.iter().any(|code| mbr.starts_with(code)) {
+        return slice(mbr, 446, 64).chunks_exact(16).any(|entry| entry[0] == 0x80);
+    }
+    has(mbr, 510, b"\x55\xaa") && slice(mbr, 0, BOOT_CODE_BYTES).iter().any(|byte| *byte != 0)
 }
 
 impl Mismatch {
@@ -99,7 +112,9 @@ impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NeedsFirmware(Firmware::Bios) => f.write_str("has no EFI system partition, so UEFI cannot boot it"),
-            Self::NeedsFirmware(Firmware::Uefi) => f.write_str("has no boot code in its MBR, so a BIOS cannot boot it"),
+            Self::NeedsFirmware(Firmware::Uefi) => {
+                f.write_str("has no boot code or no active partition, so a BIOS cannot boot it")
+            }
             Self::NeedsSectorBytes(bytes) => {
                 write!(f, "is partitioned for {bytes}-byte sectors, and unreadable with others")
             }

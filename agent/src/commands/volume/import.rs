@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
+use blixard_host::disk_watch::image::declared_disks;
 use blixard_host::import::adopt::declaration::volume_declaration;
 use blixard_host::import::boot::{Firmware, Hardware};
 use blixard_host::import::{BOOT_DISK, ImportError, ImportRequest, Selection, prepare_import};
 use blixard_host::run_dir::RunDir;
+use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
 use blixard_proto::api as proto;
 use blixard_volume_job::{invalidate_copy, obstacle_to_new_volumes};
@@ -86,8 +88,8 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     for warning in &contents.warnings {
         eprintln!("warning: {warning}");
     }
-    let by_default = Hardware { firmware: (image == BOOT_DISK).then_some(Firmware::Uefi), sector_bytes: None };
-    if let Some(mismatch) = contents.layout.and_then(|layout| layout.mismatch(by_default)) {
+    let shown = shown_instance(options, &instance).await?;
+    if let Some(mismatch) = contents.layout.and_then(|layout| layout.mismatch(hardware(&shown, image)?)) {
         eprintln!("warning: {image} {mismatch}\nhint: {}", mismatch.remedy());
     }
     if !wait_until_reported(options, &instance, config.name()).await? {
@@ -97,20 +99,36 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     let size_mib = contents.bytes.div_ceil(1 << 20);
     let advice = match contents.file_system.as_deref() {
         _ if source.is_dir() => format!(":\n  microvm.volumes = [ {} ];", volume_declaration(image, None, size_mib)),
-        _ if *whole_disk && image == BOOT_DISK => format!(", with image.sizeMiB = {size_mib}"),
+        _ if *whole_disk && image == BOOT_DISK => format!(", with image.sizeMiB = {size_mib} or more"),
         None | Some("ext4") => String::new(),
         Some(other) => format!(", with fsType = {other:?} for this volume"),
     };
-    options.output.print_message(&format!(
-        "imported {image} ({size_mib} MiB) for {instance} on {own}; declare {vm} to start it there{advice}"
-    ))
+    let next = if *whole_disk && !shown.name.is_empty() {
+        format!("run `blixard vm start {vm}` to start it there")
+    } else {
+        format!("declare {vm} to start it there")
+    };
+    options.output.print_message(&format!("imported {image} ({size_mib} MiB) for {instance} on {own}; {next}{advice}"))
+}
+
+/// Returns how the VM will use a disk: as declared, or by default.
+fn hardware(shown: &proto::Instance, image: &str) -> Option<Hardware> {
+    if shown.runner.is_empty() {
+        return Some(Hardware { firmware: (image == BOOT_DISK).then_some(Firmware::Uefi), sector_bytes: None });
+    }
+    declared_disks(&Runner::new(&shown.runner)).into_iter().find_map(|(name, used)| (name == image).then_some(used))
+}
+
+/// Returns an empty instance if the VM is not declared.
+async fn shown_instance(options: &WriteOptions, instance: &InstanceId) -> Result<proto::Instance, CliError> {
+    let status = status_at(options.path(), proto::Freshness::Linearizable).await?;
+    Ok(status.instances.into_iter().find(|shown| shown.name == instance.to_string()).unwrap_or_default())
 }
 
 /// A VM with `image` may be declared before its disks are imported. Its first placement then ties it to a host.
 async fn ensure_importable(args: &ImportArgs, instance: &InstanceId, own: &NodeName) -> Result<(), CliError> {
     if args.whole_disk {
-        let status = status_at(args.options.path(), proto::Freshness::Linearizable).await?;
-        let shown = status.instances.into_iter().find(|shown| shown.name == instance.to_string()).unwrap_or_default();
+        let shown = shown_instance(&args.options, instance).await?;
         if !shown.node.is_empty() {
             return Err(CliError::Import(ImportError::Placed(instance.clone())));
         }

@@ -64,3 +64,22 @@ fn every_disk_needs_the_sector_size_of_its_gpt() {
     assert_eq!(mismatches(&with_fat(disk(512)), Some(4096)), [Some(NeedsSectorBytes(512)); 3]);
     assert_eq!(mismatches(&with_fat(disk(4096)), Some(4096))[0], None);
 }
+
+#[test]
+fn a_generic_mbr_needs_an_active_partition() {
+    let disk = with_fat(disk(512));
+    disk.write_all_at(CHAIN_LOADERS[0], 0).unwrap();
+    assert_eq!(mismatches(&disk, None)[1], Some(NeedsFirmware(Uefi)));
+    disk.write_all_at(b"\x80", 446).unwrap();
+    assert_eq!(mismatches(&disk, None)[1], None);
+}
+
+#[test]
+fn without_a_gpt_only_a_file_system_shows_the_sector_size() {
+    let disk = tempfile::tempfile().unwrap();
+    assert_eq!(mismatches(&disk, Some(4096))[0], Some(NoBootLoader));
+    disk.write_all_at(b"\xef\0\0\0\0\x08\0\0\0\x08\0\0", 450).unwrap();
+    disk.write_all_at(b"\x55\xaa", 510).unwrap();
+    assert_eq!(mismatches(&disk, Some(4096)), [None; 3]);
+    assert_eq!(mismatches(&with_fat(disk), Some(4096)), [Some(NeedsSectorBytes(512)); 3]);
+}
