@@ -33,7 +33,10 @@ fn problem(host: &str, id: &InstanceId, fault: ImageFault) -> Problem {
             ProblemCode::UsbDeviceMissing,
             device.clone(),
             format!("the USB device {device} of {id} is not plugged into {host}"),
-            format!("plug it into any port of {host}; to use that of another host, run `blixard vm move {id}`"),
+            format!(
+                "plug it into any port of {host}, run `blixard vm move {id}` to use that of another host, or remove it \
+                 from image.usb; until then, the VM cannot start after a stop"
+            ),
         ),
         ImageFault::UsbRefused { device, reason } => (
             ProblemCode::UsbDeviceMissing,

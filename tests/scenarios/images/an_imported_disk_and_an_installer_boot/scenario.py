@@ -40,7 +40,8 @@ with subtest("it boots from SCSI after the import that the hint names"):
     home.succeed("cd /srv; truncate -s 2M disk.raw; qemu-img convert -O qcow2 disk.raw disk.qcow2")
     assert "--whole-disk" in home.fail("blixard volume import other /srv/disk.qcow2 2>&1")
     said = home.succeed("cat /srv/disk.qcow2 | blixard volume import imported - --whole-disk 2>&1")
-    assert "image.sizeMiB = 2" in said and 'image.firmware = "bios"' in said, said
+    assert "image.sizeMiB = 2" in said and "vm start imported" in said and "image.firmware" not in said, said
+    assert 'image.firmware = "bios"' in home.succeed("blixard volume import undeclared /srv/disk.qcow2 --whole-disk 2>&1")
     alpha.succeed("blixard vm start imported")
     wait_for_line("imported-0", "imported disk$")
     sizes = home.succeed("cd /var/lib/blixard/vms/imported-0; stat -c %s root.img disk1.img").split()
@@ -78,3 +79,9 @@ with subtest("UEFI finds the partition of a disk with large sectors, and user da
     apply(alpha, image_manifest(hosts, {"sectors": "/srv/large"}))
     assert "/srv/user-data" in wait_for_problem(alpha, "user-data-ignored")["message"]
     assert "HD(1,GPT" in uefi_shell(alpha, "sectors-0", "map -r").replace("\n", "")
+
+with subtest("the plan of a reboot names what the host has lost since it started the guest"):
+    home = named(hosts, wait_for_state(alpha, "sectors-0", "running")["node"])
+    home.succeed("rm /srv/user-data")
+    wait_for("the plan", lambda: alpha.succeed(f"blixard node reboot {home.name} --dry-run 2>&1"),
+             lambda plan: "has rebooted and provides file:/srv/user-data again" in plan)

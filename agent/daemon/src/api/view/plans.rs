@@ -166,6 +166,15 @@ struct Planner<'a> {
     unknowns: Unknowns,
 }
 
+/// Names what a host has lost since it started an instance, and needs to start it again.
+fn unmet_needs(state: &State, id: &InstanceId, node: NodeId) -> String {
+    let info = state.nodes().get(&node).and_then(|node| node.info.as_ref());
+    let Some((placement, info)) = state.running_placement(id).zip(info) else { return String::new() };
+    let unmet = placement.constraints.needs.iter().filter(|need| !info.capabilities.contains(*need));
+    let unmet: Vec<_> = unmet.map(ToString::to_string).collect();
+    if unmet.is_empty() { String::new() } else { format!(" and provides {} again", unmet.join(", ")) }
+}
+
 impl Planner<'_> {
     fn drain(&mut self, node: NodeId, availability: Availability) {
         let state = self.state;
@@ -306,7 +315,8 @@ impl Planner<'_> {
         for departure in departures {
             let Departure { instance: id, from, outcome, .. } = &departure;
             self.explain_departure(&departure);
-            let Some(mut why) = self.describe(&departure, until) else { continue };
+            let until = format!("{until}{}", unmet_needs(self.state, id, *from));
+            let Some(mut why) = self.describe(&departure, &until) else { continue };
             if let Some(by) = &departure.preempted_by {
                 why = format!("preempted by {by}; {why}");
                 self.plan.destructive = true;

@@ -92,7 +92,10 @@ impl UnfitReason {
                 format!("set services.blixard.tunnel.enable on {host}, or see `blixard status`")
             }
             Self::Lacks(Need::Usb(_)) => {
-                format!("plug the device into {host}, and check that its services.blixard.usbDevices has the id")
+                format!(
+                    "plug the device into {host}, and check that its services.blixard.usbDevices has the id; or \
+                     remove it from image.usb"
+                )
             }
             Self::CutOff(_) => "repair the tunnel as `blixard status` describes".to_owned(),
             Self::CannotFilter => format!("see `journalctl -u blixard-taps` on {host}"),
