@@ -161,9 +161,16 @@ let
           SATA disks have only 512-byte sectors.
           Set image.diskBus to "virtio" or "scsi".
         ''
-    ++ optional (image.vhostNet && !vm.kvm) ''
-      image.vhostNet requires KVM.
-      Remove it, or the VM's option kvm.
+    ++
+      optional
+        (image.vhostNet && !(vm.kvm && lib.any (interface: interface.model == "virtio") image.interfaces))
+        ''
+          image.vhostNet requires KVM and a virtio interface.
+          Remove it.
+        ''
+    ++ optional (vm.stated.cpuModel && vm.cpuModel == "host" && !vm.kvm) ''
+      the CPU model "host" requires KVM.
+      Set cpuModel = null.
     ''
     ++
       optional (image.netQueues > 1 && lib.any (interface: interface.model != "virtio") image.interfaces)

@@ -22,18 +22,19 @@ let
     _: other: vm.host == null || other.host == null || other.host == vm.host
   ) cfg.vms;
 
+  # Each pair is reported once.
+  others = lib.filterAttrs (other: own: other < name || own.image == null) neighbours;
+
   ofDevice =
     device:
-    map
-      (other: ''
-        one USB device ${device.id} could match two declarations, of ${name} and of ${other}.
-        Give each its own serials, or pin the VMs to different hosts.
-      '')
-      (
-        lib.attrNames (
-          lib.filterAttrs (other: own: claims device own > (if other == name then 1 else 0)) neighbours
-        )
-      );
+    optional (claims device vm > 1) ''
+      one USB device ${device.id} could match two declarations in image.usb.
+      Give each its own serials. Devices without serial numbers cannot be told apart, so replace one with another product.
+    ''
+    ++ map (other: ''
+      one USB device ${device.id} could match two declarations, of ${name} and of ${other}.
+      Give each its own serials, or pin the VMs to different hosts.
+    '') (lib.attrNames (lib.filterAttrs (_: own: claims device own > 0) others));
 in
 optional (usb != [ ] && vm.replicas > 1) ''
   its ${toString vm.replicas} replicas cannot share a USB device.

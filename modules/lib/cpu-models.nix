@@ -8,6 +8,7 @@ let
   v3 = "${v2},+avx,+avx2,+bmi1,+bmi2,+f16c,+fma,+abm,+movbe,+xsave";
   levels = {
     x86-64-v2 = v2;
+    x86-64-v2-AES = v2; # Proxmox's name
     x86-64-v3 = v3;
     x86-64-v4 = "${v3},+avx512f,+avx512bw,+avx512cd,+avx512dq,+avx512vl";
   };

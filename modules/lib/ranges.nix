@@ -132,7 +132,9 @@ in
     else
       {
         inherit ip;
-        isSpecial = lib.elem own.first (special own);
+        isSpecial =
+          lib.elem own.first (special own)
+          || isV4 own.first && (lib.head own.first == 127 || lib.head own.first >= 224);
         isOnLink =
           other:
           contains {

@@ -114,6 +114,7 @@ in
   "a disk with large sectors is declared and checked with them" =
     withImage { sectorSize = 4096; } { }
     // {
+      host.services.blixard.package = pkgs.hello;
       holds =
         { host, ... }:
         let
@@ -146,6 +147,7 @@ in
   "replicas with one static address" = refused "cannot all have the address" (static {
     addresses = [ "172.20.0.5/24" ];
   }) { replicas = 2; };
+  "a server's address" = refused "or a host" (static { addresses = [ "10.0.0.1/24" ]; }) { };
   "a broadcast address" = refused "broadcast" (static { addresses = [ "172.20.0.255/24" ]; }) { };
   "a gateway without an address" = refused "no static address" (static {
     gateway = [ "172.20.0.1" ];
