@@ -31,7 +31,8 @@ BOOT_PARTITION = r"""
     mkdir -p esp/EFI/BOOT esp/loader/entries
     cp /usr/lib/systemd/boot/efi/systemd-bootx64.efi esp/EFI/BOOT/BOOTX64.EFI
     cp /boot/vmlinuz-* esp/linux
-    mktirfs -o /tmp/esp/initrd -m no -M no --include-modules=virtio_pci,virtio_blk,crc32c_generic,ext4 "$(ls /usr/lib/modules)"
+    mktirfs -o /tmp/esp/initrd -m no -M no \
+      --include-modules=virtio_pci,virtio_blk,crc32c_generic,ext4 "$(ls /usr/lib/modules)"
     options='root=/dev/vda2 rw console=tty0 console=ttyS0 quiet no_timer_check mitigations=off cryptomgr.notests'
     printf 'linux /linux\ninitrd /initrd\noptions %s\n' "$options" > esp/loader/entries/debian.conf
     printf 'default debian\nlabel debian\nlinux /linux\ninitrd /initrd\nappend %s\n' "$options" > esp/syslinux.cfg

@@ -15,7 +15,7 @@ TIMEOUT = 120
 class GuestAgent:
     instance: str
 
-    def send(self, host: BaseMachine, *requests: tuple[str, dict[str, Any]], until: str = "") -> Any:
+    def send(self, host: BaseMachine, *requests: tuple[str, dict[str, Any]], until: str = "") -> Any:  # noqa: ANN401
         """Sends commands on one connection, each until its response contains `until`. Returns the last result."""
         lines = [json.dumps({"execute": command, "arguments": arguments}) for command, arguments in requests]
         synchronise = json.dumps({"execute": "guest-sync", "arguments": {"id": 4242}})
