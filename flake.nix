@@ -21,7 +21,7 @@
           "x86_64-linux"
           "aarch64-linux"
         ] (system: f nixpkgs.legacyPackages.${system});
-      site = import ./tests/scenarios/docs/getting_started_works_as_written/site.nix;
+      file = import ./tests/scenarios/docs/getting_started_works_as_written/files.nix;
       tests =
         pkgs:
         import ./tests/lib {
@@ -96,10 +96,9 @@
           ## Three hosts that run microVMs
 
           1. In `flake.nix`, set `blixard.url` to the flake reference that you passed to `-t`.
-          2. Fill in `site.nix`: your SSH key, the network, and each host's address and interface.
-          3. For each host: `ssh root@ADDRESS nixos-generate-config --show-hardware-config > hardware-NAME.nix`
-          4. `git add .`, because a flake contains only files that Git tracks. Keep the cluster secret out of this directory.
-          5. Copy the same secret to each host, and run `nixos-rebuild switch` for each.
+          2. Fill in `site.nix`: your SSH key, and the address of each host.
+          3. `nix run .#survey`
+          4. `nix run .#deploy`
 
           Full instructions: `docs/tutorials/getting-started.md` in Blixard's repository.
         '';
@@ -107,9 +106,11 @@
 
       # The template, filled in with example values.
       nixosConfigurations = import ./hosts/cluster.nix {
-        inherit lib site;
-        blixard = self;
-        hardware = _: ./tests/scenarios/docs/getting_started_works_as_written/hardware.nix;
+        inherit file;
+        inputs = {
+          inherit nixpkgs;
+          blixard = self;
+        };
       };
 
       checks = eachSystem (
@@ -134,7 +135,7 @@
         }
         // lib.optionalAttrs (pkgs.stdenv.hostPlatform.system == "x86_64-linux") {
           template-fit = import ./hosts/fit.nix {
-            inherit pkgs site;
+            inherit file pkgs;
             blixard = self;
             hosts = self.nixosConfigurations;
           };
@@ -172,12 +173,16 @@
         };
       });
 
-      apps = eachSystem (pkgs: {
-        demo = {
-          type = "app";
-          program = lib.getExe (tests pkgs).demo;
-          meta.description = "Failover demo: three virtual hosts run two replicas of a microVM, and one host loses power";
-        };
-      });
+      apps = eachSystem (
+        pkgs:
+        import ./apps { inherit pkgs; }
+        // {
+          demo = {
+            type = "app";
+            program = lib.getExe (tests pkgs).demo;
+            meta.description = "Failover demo: three virtual hosts run two replicas of a microVM, and one host loses power";
+          };
+        }
+      );
     };
 }

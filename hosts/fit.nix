@@ -3,9 +3,11 @@
   pkgs,
   blixard,
   hosts,
-  site ? import ./site.nix,
+  file ? name: ./. + "/${name}",
 }:
 blixard.lib.mkFitCheck {
   inherit pkgs hosts;
-  capacities = builtins.mapAttrs (_: host: site.capacity // host.capacity or { }) site.hosts;
+  capacities = builtins.mapAttrs (
+    name: _: (pkgs.lib.importJSON (file "facts-${name}.json")).capacity
+  ) hosts;
 }

@@ -14,12 +14,10 @@
       nixpkgs,
       blixard,
       ...
-    }:
+    }@inputs:
     {
-      nixosConfigurations = import ./cluster.nix {
-        inherit (nixpkgs) lib;
-        inherit blixard;
-      };
+      nixosConfigurations = import ./cluster.nix { inherit inputs; };
+      apps = builtins.mapAttrs (_: apps: { inherit (apps) deploy survey; }) blixard.apps;
       # The systems of all hosts, as result/NAME. Building them together evaluates the VMs only once.
       packages.x86_64-linux.hosts = nixpkgs.legacyPackages.x86_64-linux.linkFarm "hosts" (
         nixpkgs.lib.mapAttrs (_: host: host.config.system.build.toplevel) self.nixosConfigurations

@@ -1,41 +1,15 @@
-# Your site's settings: fill in every "". The other files work unchanged.
+# Your site's settings: fill in every "", and run `nix run .#survey`.
 {
-  # Public key for logging in as root to update the hosts: the line in ~/.ssh/id_ed25519.pub.
+  # Public key with which you log in to the hosts as root: the line in ~/.ssh/id_ed25519.pub.
   sshKey = "";
 
-  # The hosts' network.
-  prefixLength = 24;
-  gateway = "";
-  nameserver = "";
-
-  # The static address and wired interface of each host. For host-specific configuration, such as users, services or
-  # another boot loader, add a list of files as `modules`.
+  # The IP address that each host has now. For configuration of a single host, add files: `alpha.modules = [ ./alpha.nix ];`.
   hosts = {
-    alpha = {
-      address = "";
-      interface = "";
-    };
-    beta = {
-      address = "";
-      interface = "";
-    };
-    gamma = {
-      address = "";
-      interface = "";
-    };
+    alpha.address = "";
+    beta.address = "";
+    gamma.address = "";
   };
 
-  # The size of each host, with which `nix flake check` tests that the VMs survive the loss of one. A host that differs
-  # gets a `capacity` of its own.
-  capacity = {
-    cpus = 4;
-    memoryMiB = 8192;
-    diskMiB = 100000;
-  };
-
-  # A free address in the same network for each VM instance.
-  vms = {
-    web-0 = "";
-    web-1 = "";
-  };
+  # Whether VMs can also be on the hosts' LAN, through a bridge. Rented servers usually do not allow that.
+  bridge = false;
 }

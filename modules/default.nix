@@ -7,6 +7,8 @@
     ./cluster/assertions.nix
     ./host/backups.nix
     ./host/bridges.nix
+    ./host/cluster-options.nix
+    ./cluster/conflicts.nix
     ./host/directory-shares.nix
     ./host/disabled.nix
     ./host/firewall.nix

@@ -112,6 +112,7 @@ static_checks() {
     skip "formatting of Nix" "cargo can't install nixfmt_rs here"
   fi
   check "rendered files match the NixOS module" "$here/render" --check
+  check "unit tests of the apps" python3 -m unittest discover --start-directory apps
   check "unit tests of the rig" python3 -m unittest discover --start-directory tests/rig
   if install_python_tools; then
     check "lint of Python" "$python_tools/ruff" check --quiet

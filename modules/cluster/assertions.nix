@@ -137,6 +137,19 @@ let
       '';
     }) vm.credentials;
 
+  hostImageRefusal =
+    name: path:
+    let
+      base = lib.removePrefix "." (baseNameOf path);
+      image = if hasInfix "." base then base else "${base}.img";
+    in
+    ''
+      the VM uses ${path} on its host, but is not pinned to a host.
+      In microvm.volumes, set image = "${image}". If the volume has data, first stop its guest, and run this on its host:
+        blixard volume import ${name} ${lib.escapeShellArg path} --image ${lib.escapeShellArg image}
+      To use it in place instead, set the VM's option host, or sharedStorage.mountPoint for a path that all hosts mount.
+    '';
+
   ofGuest =
     name: vm:
     let
@@ -150,7 +163,7 @@ let
       );
       strayVolumes = lib.filter (volume: hasInfix ".." volume.image) microvm.volumes;
       unmade = lib.filter (
-        volume: volume.autoCreate && hasPrefix "/" volume.image && !(hasPrefix "/dev/" volume.image)
+        volume: volume.autoCreate && hasPrefix "/" volume.image && !hasPrefix "/dev/" volume.image && !elem volume.image hostImages
       ) vm.persistentVolumes;
       badScratch = lib.subtractLists (map (volume: volume.image) (
         lib.filter (volume: volume.autoCreate && !hasPrefix "/dev/" volume.image) microvm.volumes
@@ -163,8 +176,9 @@ let
         uses.words ++ map (share: share.source) uses.shares
       );
       shareSources = map (share: share.source) microvm.shares;
-      devices = lib.subtractLists shareSources ofHost;
-      common = lib.optionals (vm.replicas > 1 && badMacs == [ ]) (commonAddresses name vm);
+      hostImages = lib.optionals (vm.host == null) (lib.intersectLists ofHost (map (disk: disk.image) uses.disks));
+      devices = lib.subtractLists (shareSources ++ hostImages) ofHost;
+      common = lib.optionals (vm.replicas > 1 && badMacs == [ ]) (commonAddresses 2 name vm);
       badBridges = lib.filter (
         interface:
         interface.bridge or null != null && builtins.match "[^/: [:cntrl:]]{1,15}" interface.bridge == null
@@ -176,13 +190,13 @@ let
     map (text: {
       assertion = false;
       message = "${option}: ${text}";
-    }) (shareRefusals name vm)
+    }) (shareRefusals name vm ++ map (hostImageRefusal name) hostImages)
     ++ [
       {
-        assertion = !(vm.stated.vcpus || vm.stated.hypervisor);
+        assertion = !vm.stated.vcpus;
         message = ''
-          ${option}: vcpus and hypervisor are read from the guest.
-          Set microvm.vcpu and microvm.hypervisor in ${option}.config instead.
+          ${option}: vcpus is read from the guest.
+          Set microvm.vcpu in ${option}.config instead.
         '';
       }
       {
@@ -377,6 +391,9 @@ let
       }
     ) (groupBy (owner: builtins.unsafeDiscardStringContext (toString (of owner))) owners);
 
+  # These serve vsock on a socket in the VM's own directory.
+  hasPrivateVsock = identity: elem identity.hypervisor [ "cloud-hypervisor" "firecracker" ];
+
   apart = concatLists [
     (taken "MAC address"
       "Replica K adds K to the guest's mac: reserve one consecutive address for each replica."
@@ -397,7 +414,7 @@ let
     (taken "vsock CID"
       "Replica K adds K to the guest's microvm.vsock.cid: reserve one consecutive CID for each replica."
       (identity: identity.vsock.cid)
-      (lib.filter (identity: identity.vsock.cid != null) identities)
+      (lib.filter (identity: identity.vsock.cid != null && !hasPrivateVsock identity) identities)
     )
     (taken "runner" "List every runner once." (owner: owner.runner) (
       concatLists (

@@ -257,6 +257,20 @@ in
       description = "What the VMs require of a host.";
     };
 
+    rendered.bridgedVms = mkOption {
+      type = types.listOf types.str;
+      internal = true;
+      readOnly = true;
+      default =
+        if cfg.vms == null then
+          cfg.manifestFile.bridgedVms or [ ]
+        else
+          lib.attrNames (
+            filterAttrs (_: vm: lib.elem "default" (import ../lib/lans.nix { inherit lib; } vm)) cfg.vms
+          );
+      description = "The VMs that have a tap on their host's default bridge.";
+    };
+
     rendered.renamedInterfaces = mkOption {
       type = types.listOf types.attrs;
       internal = true;

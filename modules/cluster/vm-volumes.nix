@@ -1,19 +1,26 @@
 # Per-VM options that control how its volumes are replicated and moved.
+{ cfg }:
 {
   config,
   lib,
+  name,
   options,
   ...
 }:
 let
   inherit (lib) mkOption types;
+  isStated = import ../lib/is-stated.nix { inherit lib; };
+  inherit (import ../lib/copy-obstacles.nix { inherit lib; } name config) ofMirror ofMove;
+  followsCluster = cfg.volumes.replicas > 1 && config.diskMiB > 0 && config.sharedStorage.mountPoint == null;
+  obstacles = ofMove "Replication" ++ ofMirror "Replication";
 in
 {
   options = {
     volumes = {
       replicas = mkOption {
         type = types.ints.between 1 2;
-        default = 1;
+        default = if followsCluster && obstacles == [ ] then cfg.volumes.replicas else 1;
+        defaultText = lib.literalMD "{option}`services.blixard.volumes.replicas`, or 1 if the VM cannot use that";
         example = 2;
         description = ''
           Number of hosts that have each instance's volumes. With 2, every write also goes to a standby host before the
@@ -50,12 +57,19 @@ in
       };
     };
 
+    replicationObstacles = mkOption {
+      type = types.listOf types.str;
+      internal = true;
+      readOnly = true;
+      default = lib.optionals (followsCluster && !isStated options.volumes.replicas) obstacles;
+      description = "Why the VM does not have the cluster's number of copies, unless it has chosen its own.";
+    };
     volumePolicy = mkOption {
       type = types.attrs;
       internal = true;
       readOnly = true;
-      default = lib.filterAttrs (name: value: value != options.volumes.${name}.default) config.volumes;
-      description = "The options in `volumes` that differ from their defaults, as the manifest has them.";
+      default = lib.filterAttrs (name: value: value != (if name == "replicas" then 1 else options.volumes.${name}.default)) config.volumes;
+      description = "The options in `volumes` that differ from the agent's defaults, as the manifest has them.";
     };
   };
 }

@@ -66,7 +66,7 @@ let
         ./vm-placement.nix
         ./vm-service.nix
         ./vm-shared-storage.nix
-        ./vm-volumes.nix
+        (import ./vm-volumes.nix { inherit cfg; })
         { options = import ./vm-settings.nix { inherit lib; }; }
         {
           # These exist only so that the build can name what to use instead.
@@ -154,7 +154,7 @@ let
           default = if fromGuest then guest.microvm.hypervisor else fromRunner "hypervisor" "qemu";
           defaultText = literalMD "the hypervisor of the guest or of the runner";
           description = ''
-            Hypervisor that the runners use. The VM is placed only on hosts that offer it. It also sets the default of
+            Hypervisor that the runners use. With {option}`config`, it overrides the guest's `microvm.hypervisor`. The VM is placed only on hosts that offer it. It also sets the default of
             {option}`memoryOverheadMiB`.
           '';
         };

@@ -13,6 +13,7 @@ let
   cfg = config.services.blixard;
   isStated = import ../lib/is-stated.nix { inherit lib; };
   inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore isOfSecrets;
+  ofHypervisor = import ./hypervisor-warnings.nix { inherit lib; };
   ofState = import ./state-warnings.nix { inherit lib; };
 
   ofIdentity =
@@ -230,64 +231,6 @@ let
       only the writable store overlay prevents the VM from failing over.
       Set the VM's option scratchVolumes = [ "${(lib.head local).image}" ], or failover = "manual" to keep the overlay's contents.
     '';
-
-  # Hypervisor limitations; see docs/reference/hypervisors.md.
-  ofHypervisor =
-    vm:
-    let
-      inherit (vm.evaluated.config) microvm;
-      fromGuest = vm.config != null;
-      use = ''Use microvm.hypervisor = "qemu" or "cloud-hypervisor".'';
-      neverStops = elem vm.hypervisor [
-        "alioth"
-        "kvmtool"
-        "stratovirt"
-      ];
-      hasNoSocket =
-        if fromGuest then microvm.socket == null else !((lib.head vm.runners).canShutdown or true);
-      unflushed = filter (
-        drive: !(drive.is_read_only or false) && drive.cache_type or null != "Writeback"
-      ) (microvm.firecracker.extraConfig.drives or [ ]);
-      disks = lib.length microvm.volumes + lib.count lib.id [ microvm.storeOnDisk ];
-      cutOff = "so every stop, update and drain forcibly powers the VM off, and unsynced writes and saved files are lost";
-    in
-    optional neverStops ''
-      ${vm.hypervisor} cannot ask a guest to shut down, ${cutOff}.
-      ${use}
-    ''
-    ++ optional (!neverStops && hasNoSocket) ''
-      the hypervisor has no control socket to ask the guest to shut down, ${cutOff}.
-      Remove microvm.socket = null from the guest.
-    ''
-    ++ optional (vm.hypervisor == "firecracker" && hasPrefix "aarch64" vm.system) ''
-      Firecracker cannot ask a guest to shut down on ${vm.system}, so every stop waits for the stop timeout and then kills the VM.
-      ${use}
-    ''
-    ++
-      optional
-        (vm.hypervisor == "firecracker" && (if fromGuest then unflushed != [ ] else vm.diskMiB > 0))
-        ''
-          Firecracker ignores the guest's flush requests unless a drive has cache_type = "Writeback", so a power cut can lose committed writes.
-          Set that for each writable drive in microvm.firecracker.extraConfig.drives, or declare the VM with config and without that list.
-        ''
-    ++ lib.optionals fromGuest (
-      optional
-        (
-          elem vm.hypervisor [
-            "alioth"
-            "stratovirt"
-          ]
-          && microvm.shares != [ ]
-        )
-        ''
-          microvm.nix does not support shares with ${vm.hypervisor}, so the guest may fail to boot.
-          Remove microvm.shares. ${use}
-        ''
-      ++ optional (vm.hypervisor == "stratovirt" && disks > 4) ''
-        the VM has ${toString disks} disks, including those for its store, login key, credentials and saved files, and some versions of stratovirt support only four.
-        ${use}
-      ''
-    );
 
   ofUpdates =
     vm:

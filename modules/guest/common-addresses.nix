@@ -1,6 +1,6 @@
-# The static addresses that several replicas of a guest would have on the same network.
+# The static addresses that at least `least` replicas of a guest have on their networks.
 { lib }:
-name: vm:
+least: name: vm:
 let
   inherit (import ../lib/glob.nix { inherit lib; }) matches patternsOf;
   guest = vm.evaluated.config;
@@ -36,7 +36,7 @@ let
   isCommon =
     name: network:
     network.matchConfig.Name or null != "lo"
-    && lib.count (replica: appliesTo network replica && !isOverridden name replica) replicas > 1;
+    && lib.count (replica: appliesTo network replica && !isOverridden name replica) replicas >= least;
 
   ofNetwork =
     network:

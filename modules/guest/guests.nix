@@ -128,6 +128,7 @@ let
           # Every replica gets its own host name when it starts, and /etc/hostname would sometimes win over that.
           environment.etc.hostname.enable = lib.mkDefault false;
           microvm.machineId = lib.mkDefault null;
+          microvm.hypervisor = lib.mkIf vm.stated.hypervisor (lib.mkOverride 10 vm.hypervisor);
         }
         {
           # The unit already sandboxes the hypervisor, and does not allow it to create namespaces.

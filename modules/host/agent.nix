@@ -2,7 +2,6 @@
 {
   config,
   lib,
-  options,
   ...
 }:
 let
@@ -49,20 +48,6 @@ let
   limitsZfs = lib.any (lib.hasInfix "zfs_arc_max") (
     (config.boot.kernelParams or [ ]) ++ [ (config.boot.extraModprobeConfig or "") ]
   );
-
-  # The manifest options that the user has set, and those that this host would ignore.
-  isStated = import ../lib/is-stated.nix { inherit lib; };
-  ofManifest = {
-    inherit (options.services.blixard) networks nodes;
-  }
-  // lib.mapAttrs' (name: lib.nameValuePair "cluster.${name}") options.services.blixard.cluster
-  // lib.mapAttrs' (
-    name: lib.nameValuePair "defaultDeny.${name}"
-  ) options.services.blixard.defaultDeny;
-  stated =
-    lib.attrNames (lib.filterAttrs (_: isStated) ofManifest) ++ lib.optional (cfg.vms != null) "vms";
-  hasFile = isStated options.services.blixard.manifestFile && cfg.manifestFile != null;
-  ignored = lib.optionals (hasFile || cfg.vms == null) stated;
 in
 {
   options.services.blixard = {
@@ -151,20 +136,6 @@ in
         message = ''
           services.blixard on ${config.networking.hostName}: the host "${settings.node.name}" is not listed in cluster.servers (${toString serverNames}), so the other hosts do not know its address.
           Set services.blixard.settings.node.address, or add "${settings.node.name}@ADDRESS:PORT" to services.blixard.settings.cluster.servers on every host.
-        '';
-      }
-      {
-        assertion = ignored == [ ];
-        message = ''
-          services.blixard on ${config.networking.hostName}: ${lib.concatStringsSep ", " ignored} would be ignored, because this host ${
-            if hasFile then "uses a prebuilt manifest" else "declares no VMs and therefore no manifest"
-          }.
-          ${
-            if hasFile then
-              "Set them in the modules that manifestFile is built from (lib.mkManifest), or remove manifestFile."
-            else
-              "Also set services.blixard.vms ({ } is enough), or set these options on the hosts that declare the VMs."
-          }
         '';
       }
       {

@@ -15,25 +15,19 @@
   specialArgs ? { },
 }:
 let
+  # It is an option of each host, which has always been accepted here.
+  namesWarning =
+    { options, ... }:
+    {
+      warnings = lib.optional (import ./is-stated.nix { inherit lib; } options.services.blixard.names) "services.blixard.names has no effect in lib.mkManifest. Set it in the configuration of each host.";
+    };
   inherit
     (lib.evalModules {
       inherit specialArgs;
-      modules = modules ++ [
+      modules = modules ++ import ./manifest-modules.nix ++ [
         (pkgs.path + "/nixos/modules/misc/assertions.nix")
-        ../cluster/assertions.nix
-        ../cluster/firewalls.nix
-        ../cluster/images.nix
-        ../cluster/manifest.nix
-        ../cluster/migration.nix
-        ../cluster/networks.nix
         ../host/package.nix
-        ../cluster/private-networks.nix
-        ../cluster/replication.nix
-        ../cluster/scheduling.nix
-        ../cluster/services.nix
-        ../cluster/shared-storage.nix
-        ../cluster/vms.nix
-        ../cluster/warnings.nix
+        namesWarning
         {
           _module.args = { inherit pkgs; };
           services.blixard = {
@@ -54,6 +48,7 @@ if failed == [ ] then
     // {
       inherit (config) warnings;
       inherit (config.services.blixard.rendered)
+        bridgedVms
         firewalls
         needs
         privateNetworks

@@ -82,13 +82,15 @@ def extend_own_flake(page: str, clone: Path, flake: Path) -> None:
 
 
 def use_template(clone: Path, flake: Path, query: str) -> None:
-    """Follows Getting started up to the deployment. The query is appended to the URL."""
+    """Follows Getting started up to the deployment, with a recorded survey. The query is appended to the URL."""
     page = "docs/tutorials/getting-started.md"
-    locate, create, add_hardware = blocks(page, "sh")[:3]
+    locate, create = blocks(page, "sh")[:2]
     flake.mkdir()
     shell(f"{locate}BLIXARD_FLAKE+='{query}'\ncd {flake}\n{create}", clone)
     (flake / "site.nix").write_text(blocks(page, "nix")[0])
-    shell(f"ssh() {{ cat '{HARDWARE}'; }}\n{add_hardware}", flake)
+    for host in ("alpha", "beta", "gamma"):
+        shutil.copy(HARDWARE, flake / f"hardware-{host}.nix")
+        shutil.copy(HARDWARE.with_name("facts.json"), flake / f"facts-{host}.json")
 
 
 def lock(flake: Path, clone: Path, overrides: str) -> None:
@@ -150,6 +152,7 @@ def main(scratch: Path) -> None:
         evaluate = f"nix eval --raw {overrides} .#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
         print(f"{flake.name}:", shell(evaluate, flake) if sources else "locked; evaluation requires NIX_PATH")
     if sources:
+        print(shell(f"nix eval --raw {overrides} .#apps.x86_64-linux.deploy.program", flakes / "getting-started"))
         check_shared_evaluation(flakes / "getting-started", overrides)
 
 

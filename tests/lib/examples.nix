@@ -1,5 +1,5 @@
-# A check for each of these pages, which fails if a Nix example fails to evaluate on a host, or fails an assertion. One check
-# of all pages would need over 5 GB to evaluate.
+# Pastes each Nix example of the docs into the template, and fails if a host then fails to evaluate. Each example has a check of
+# its own, because Nix does not release memory. check_install.py evaluates those that configure a flake of one's own.
 {
   lib,
   pkgs,
@@ -8,67 +8,102 @@
   microvm,
 }:
 let
-  pages = [
-    ../../README.md
-    ../../docs/how-to/back-up-volumes.md
-    ../../docs/how-to/check-vm-health.md
-    ../../docs/how-to/connect-vms.md
-    ../../docs/how-to/notify-a-chat.md
-    ../../docs/how-to/provide-secrets-and-files.md
-    ../../docs/how-to/publish-services.md
-    ../../docs/how-to/restrict-vms.md
-    ../../docs/how-to/run-vms.md
-    ../../docs/how-to/share-host-resources.md
-    ../../docs/how-to/store-fewer-runners.md
-    ../../docs/how-to/take-snapshots.md
-    ../../docs/how-to/update-vms.md
-    ../../docs/how-to/use-other-networks.md
-    ../../docs/how-to/use-rented-servers.md
-    ../../docs/how-to/use-volumes.md
-    ../../docs/tutorials/existing-flake.md
-    ../../docs/tutorials/migrate-existing-vms.md
-  ];
-  blocks =
-    page:
-    let
-      behindFences = lib.tail (lib.splitString "```nix\n" (lib.readFile page));
-    in
-    map (text: lib.head (lib.splitString "\n```" text)) behindFences;
-  # An example that begins with an option is the body of a module.
-  whole = text: if lib.hasPrefix "{" text then text else "{\n${text}\n}";
-  module = text: import (builtins.toFile "example.nix" (whole text));
-  # An example of one option of the VM `web`, or of an option of a host that has VMs.
-  assumesVm = text: lib.hasPrefix "services.blixard.vms.web." text || !lib.hasInfix "vms" text;
-  evaluated =
-    text:
-    import ./alone.nix { inherit lib pkgs; } {
-      imports = [ (module text) ];
-      networking.hostName = "alpha";
-      services.blixard = {
-        inherit microvm;
-        enable = true;
-        package = pkgs.callPackage ../../package.nix { };
-        settings.cluster.servers = lib.mkDefault [ "alpha@10.0.0.1:7420" ];
-        vms = lib.mkIf (assumesVm text) { web.config = ../../modules/guest.nix; };
-      };
+  inherit (lib) hasInfix;
+  filledIn = import ../scenarios/docs/getting_started_works_as_written/files.nix;
+
+  nixpkgs = {
+    legacyPackages.x86_64-linux = import pkgs.path { system = "x86_64-linux"; };
+    lib = lib // {
+      nixosSystem = import (pkgs.path + "/nixos/lib/eval-config.nix");
     };
-  refused =
-    page: text:
-    let
-      host = evaluated text;
-      failed = lib.filter (assertion: !assertion.assertion) host.assertions;
-    in
-    if failed == [ ] then
-      # Not deepSeq: it follows a derivation's attributes into all of nixpkgs, while toJSON stops at its path.
-      builtins.seq (builtins.toJSON { inherit (host.services.blixard.rendered) config manifest uses; }) ""
-    else
-      lib.concatMapStrings (assertion: "${baseNameOf page}: ${assertion.message}") failed;
-  check =
+  };
+  blixard = (import ../../flake.nix).outputs {
+    inherit nixpkgs;
+    self = blixard;
+    microvm.outPath = microvm;
+  };
+
+  # The examples with these words belong elsewhere.
+  exceptions = [
+    "cluster.servers =" # a flake of one's own
+    "bridges.br0.interfaces" # likewise; the template has `bridge`
+    "mkFitCheck" # likewise; the template has fit.nix
+    "nodeKeyFile" # a host without the cluster secret
+    "sshKey =" # site.nix
+    "nixosModules.job" # the guest of a task
+  ];
+  examplesOf =
     page:
+    lib.filter (text: !lib.any (words: hasInfix words text) exceptions) (
+      map (text: lib.head (lib.splitString "```" text)) (
+        lib.tail (lib.splitString "```nix\n" (lib.readFile page))
+      )
+    );
+  isOfCluster =
+    text:
+    builtins.match ".*(blixard[.](cpuModel|defaultDeny|nodes|scheduling|vms|volumes)|  vms[.]).*" text
+    != null;
+  # What the reader has declared before, by words of the examples that assume it.
+  database = "vms.db = { config = { }; diskMiB = 64; };";
+  assumptions = {
+    "after = [ \"db\" ]" = database;
+    "vms.db.diskLimits" = database;
+    "vms.db.volumes" = database;
+    "vms.db.hypervisor" = database;
+    "worker.placement" =
+      ''vms = lib.genAttrs [ "backup" "cache" "worker" ] (_: { image = { }; memoryMiB = 64; });'';
+    "vms.monitor" = "vms.monitor.config = { };";
+    "vms.legacy.image." = "vms.legacy = { image.cloudInit = { }; memoryMiB = 64; };";
+  };
+  placeholders = {
+    "MCowBQYDK2VwAyEA…=" = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=";
+    "url = \"…\"; hash = \"…\"" = "url = \"https://example.org/a.iso\"; hash = lib.fakeHash";
+  };
+
+  pastedInto =
+    name: text:
     let
-      name = "examples-${lib.toLower (lib.removeSuffix ".md" (baseNameOf page))}";
-      found = lib.concatMapStrings (refused page) (blocks page);
+      assumed = lib.mapAttrsToList (_: options: "{ services.blixard = { ${options} }; }") (
+        lib.filterAttrs (words: _: hasInfix words text) assumptions
+      );
     in
-    lib.nameValuePair name (if found == "" then runCommand name { } "touch $out" else throw found);
+    builtins.toFile name ''
+      ${lib.removeSuffix "}\n" (lib.readFile (filledIn name))}
+      ${lib.replaceStrings (lib.attrNames placeholders) (lib.attrValues placeholders) text}
+      imports = [ ${toString assumed} ];
+      }
+    '';
+  check =
+    name: text:
+    let
+      target = if isOfCluster text then "vms.nix" else "host.nix";
+      hosts = import ../../hosts/cluster.nix {
+        inputs = { inherit blixard nixpkgs; };
+        file = name: if name == target then pastedInto name text else filledIn name;
+      };
+      inherit (hosts.alpha) config;
+      failed = map (each: each.message) (lib.filter (each: !each.assertion) config.assertions);
+      files = [
+        config.services.blixard.rendered.config
+        config.services.blixard.manifestFile
+      ];
+    in
+    lib.throwIf (failed != [ ]) "${name}: ${lib.concatLines failed}" (
+      builtins.seq (builtins.toJSON files) (runCommand name { } "touch $out")
+    );
+  checksOf =
+    page:
+    lib.imap1 (
+      number: text:
+      let
+        name = "examples-${lib.removeSuffix ".md" (baseNameOf page)}-${toString number}";
+      in
+      lib.nameValuePair name (check name text)
+    ) (examplesOf page);
+  pages = lib.concatMap lib.filesystem.listFilesRecursive [
+    ../../docs/how-to
+    ../../docs/tutorials
+  ];
 in
-lib.listToAttrs (map check pages)
+# The template has only x86_64 hosts.
+lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 (lib.listToAttrs (lib.concatMap checksOf pages))

@@ -85,6 +85,7 @@ let
     specialArgs.inputs.mail.networking.hostName = "mx1";
     modules = [
       ({ inputs, ... }: declaration { config = inputs.mail; })
+      { services.blixard.names = true; }
       (declaration {
         volumes.moveOnDrain = true;
         diskMiB = 64;
@@ -102,7 +103,7 @@ let
   };
   carrier = onHost [
     routedTap
-    { services.blixard = { inherit manifestFile; }; }
+    { services.blixard = { inherit manifestFile; scheduling.preemption = true; }; }
   ];
 
   agree =
@@ -121,6 +122,8 @@ let
 
   manifestFailures =
     lib.optional (!lib.any (hasInfix "mx1") manifestFile.warnings) "lib.mkManifest drops warnings"
+    ++ lib.optional (!lib.any (hasInfix "names has no effect") manifestFile.warnings) "lib.mkManifest ignores a host's option"
+    ++ lib.optional (!lib.any (hasInfix "preemption would be ignored") carrier.warnings) "a host ignores a cluster option"
     ++ lib.optional (
       !lib.any (hasInfix "tap7-0") carrier.warnings
     ) "a host that uses lib.mkManifest's result misses a renamed tap"

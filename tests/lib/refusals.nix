@@ -287,7 +287,7 @@ let
         }
       ];
     };
-    "the volume \"/var/x.img\" is in a host directory" = guest {
+    "blixard volume import web /var/x.img --image x.img" = guest {
       volumes = [
         {
           image = "/var/x.img";

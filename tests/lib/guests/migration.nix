@@ -17,13 +17,13 @@ let
     host.services.blixard.cpuModel = model;
     vm.config = { inherit microvm; };
   };
-  template = import ../../../hosts/vms.nix {
-    site = import ../../../hosts/site.nix;
+  template = import ../../../hosts/web.nix {
     blixard.nixosModules.guest = ../../../modules/guest.nix;
   };
 in
 {
   "the template's VM can migrate" = {
+    host.services.blixard = { inherit (template.services.blixard) networks; };
     vm = template.services.blixard.vms.web // {
       migration.live = "always";
     };

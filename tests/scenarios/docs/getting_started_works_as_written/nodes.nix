@@ -1,14 +1,27 @@
-# The hosts and VMs of the template in hosts/, filled in as docs/tutorials/getting-started.md does it.
+# The agents and the VM of the template in hosts/, filled in as docs/tutorials/getting-started.md does it.
 { cluster }:
 let
   site = import ./site.nix;
-  host = name: _: import ../../../../hosts/host.nix { inherit site name; };
-  declared = import ../../../../hosts/vms.nix {
-    inherit site;
-    blixard.nixosModules.guest = ../../../../modules/guest.nix;
-  };
+  example = (import ../../../../hosts/web.nix { blixard = { }; }).services.blixard;
+  host =
+    { lib, ... }:
+    {
+      imports = [ (import ../../../../hosts/agent.nix { inherit site; }) ];
+      services.blixard = {
+        inherit (example) networks;
+        settings.vms.bridge = lib.mkForce null;
+      };
+    };
 in
 cluster {
-  hosts = builtins.mapAttrs host site.hosts;
-  vms = builtins.mapAttrs (_: vm: removeAttrs vm [ "config" ]) declared.services.blixard.vms;
+  hosts = builtins.mapAttrs (_: _: host) site.hosts;
+  # The rig's runners are prebuilt, so the scenario attaches them to the network.
+  vms.web = {
+    inherit (example.vms.web) replicas;
+    addresses = [ example.vms.web.network ];
+    service = example.vms.web.service // {
+      inherit (example.vms.web) network;
+    };
+    ready = "http://:80/";
+  };
 }

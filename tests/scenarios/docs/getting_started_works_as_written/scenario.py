@@ -1,13 +1,15 @@
 """Runs the commands of docs/tutorials/getting-started.md on a workstation and three hosts, and checks their output.
 
-`nixos-rebuild` is a stand-in: it installs on a host the files that the module rendered from the template.
-tests/lib/check_install.py follows the first steps with the real Nix and Git.
+The apps and SSH are real. Nix cannot build here, so a stand-in provides systems, which install what the module has rendered.
+tests/lib/check_install.py follows the first steps with the real Nix.
 """
 
 import re
 import shutil
 import subprocess
+import sys
 
+import tunnels
 from image import put
 from install import TESTS
 
@@ -15,61 +17,96 @@ HERE = TESTS / "scenarios/docs/getting_started_works_as_written"
 TEMPLATE = TESTS.parent / "hosts"
 # The rig's subnet differs from the one in the docs.
 PAGE = (TESTS.parent / "docs/tutorials/getting-started.md").read_text().replace("10.0.0.", "192.168.1.")
+SECRET = re.search(r'clusterSecretFile = "(.*)";', (TEMPLATE / "agent.nix").read_text())[1]
+PROFILE = "/nix/var/nix/profiles/system"
 
 # Files that a switch to the flake's system installs, relative to a host's root.
 BROUGHT = ["etc/blixard", "etc/systemd/system/blixard*", "etc/systemd/system/*.wants/blixard*", "usr/local/bin/blixard*"]
+# What a host has of NixOS. The system in /srv/new fails as /run/fault says.
+NIXOS = {
+    "usr/bin/nixos-generate-config": f"#!/bin/sh\ncat <<'END'\n{(HERE / 'hardware.nix').read_text()}END\n",
+    "etc/nixos/configuration.nix": '{ system.stateVersion = "25.11"; }\n',
+    "boot/grub/state": "grub\n2.12\nno\n/dev/sda\n/boot\n{}\n",
+    "etc/tmpfiles.d/nixos.conf": "f /run/current-system/bin/switch-to-configuration - - - - install-grub.sh\n",
+    "etc/resolv.conf": "nameserver 192.168.1.254\n",
+    "srv/new/bin/switch-to-configuration": """#!/bin/sh -e
+[ $1 = test ] || exit 0
+[ ! -e /run/fault ] || exec sh /run/fault
+cp --archive /srv/files/etc /srv/files/usr /
+ln -sf /usr/local/bin/blixard /usr/bin
+systemctl daemon-reload
+systemctl start sockets.target multi-user.target
+""",
+}
+SSH_SERVER = """[Service]
+ExecStartPre=-/usr/sbin/ip -batch /etc/unbridge
+ExecStart=/usr/sbin/dropbear -F -R -s
+"""
 
 hosts = [alpha, beta, gamma]
-computer, systems = scratch / "computer", scratch / "systems"
-addresses = "\n".join(f"root@192.168.1.{host.number}) host={host.name} ;;" for host in hosts)
+computer = scratch / "computer"
 PROGRAMS = {
-    "ssh": f"""case $1 in
-{addresses}
-*) echo "ssh: no host $1" >&2; exit 255 ;;
-esac
-shift
-exec python3 {TESTS}/rig --shell $host "$*"
+    "ssh": f"""exec {shutil.which("ssh")} -F none -i {scratch}/key -o UserKnownHostsFile={scratch}/known \\
+  -o StrictHostKeyChecking=accept-new -o LogLevel=ERROR -o BatchMode=yes "$@"
 """,
     # The rig's guests respond with a different greeting.
-    "curl": r"""python3 -c 'import sys, urllib.request as web
-print(web.urlopen(sys.argv[1], timeout=2).read().decode())' "$1" |
+    "curl": rf"""{shutil.which("curl")} --silent --noproxy '*' --max-time 2 "$1" |
 sed -n 's/\(.*\) answers, boot .*/hello from \1/p'
 """,
-    # A flake contains only the files that git tracks.
-    "git": """case "$*" in
-"init") mkdir -p .git/known ;;
-"add .") cp -- *.nix .git/known ;;
+    "nix": f"""case "$*" in
+"flake init -t $BLIXARD_FLAKE") cp {TEMPLATE}/* . ;;
+"run .#"*) app=${{2#.#}}; shift 2; [ $# = 0 ] || shift; exec {sys.executable} -B {TESTS.parent}/apps/$app.py "$@" ;;
+"eval "*) exec {shutil.which("nix")} "$@" --store dummy:// ;;
+"build .#hosts --json "*) ls facts-gamma.json hardware-gamma.nix > /dev/null
+  echo '[{{"outputs": {{"out": "{scratch}/built"}}}}]' ;;
+"copy "*) [ "$(ssh "${{4#ssh://}}" nix-store --add /srv/new)" = "$5" ] ;;
 *) exit 1 ;;
 esac
-""",
-    "nix": f"""[ "$*" = "flake init -t $BLIXARD_FLAKE" ] || exit 1
-cp {TEMPLATE}/* .
-""",
-    "nixos-rebuild": f"""host=${{3#.#}}
-[ "$1 $2 $4 ${{5%.*}}" = "boot --flake --target-host root@192.168.1" ] || [ "$1" = test ] || exit 1
-test -s .git/known/hardware-$host.nix
-cmp site.nix .git/known/site.nix
-cp --archive {systems}/$host/. {scratch}/$host/root/
 """,
 }
 
 
-def take_away(host):
-    """Keep these files elsewhere: the rig has installed them, and a host has none before the first switch."""
+def install_nixos(host):
+    """Gives a host SSH and no bridge, and keeps the files that the rig has installed for its first switch."""
+    files = host.root / "srv/files"
     for pattern in BROUGHT:
-        for path in host.root.glob(pattern):
-            kept = systems / host.name / path.relative_to(host.root)
+        for path in list(host.root.glob(pattern)):
+            kept = files / path.relative_to(host.root)
             kept.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(path, kept)
-    secret = re.search(r'clusterSecretFile = "(.*)";', (TEMPLATE / "host.nix").read_text())[1]
-    units = systems / host.name / "etc/systemd/system"
-    loads = units / "blixard.service"
-    loads.write_text(re.sub(r"(?<=cluster-secret:).*", secret, loads.read_text()))
-    (systems / host.name / "etc/blixard/cluster-secret").unlink()
-    for path in (systems / host.name / "etc/blixard").iterdir():
+    loads = files / "etc/systemd/system/blixard.service"
+    loads.write_text(re.sub(r"(?<=cluster-secret:).*", SECRET, loads.read_text()))
+    for path in (files / "etc/blixard").iterdir():
         path.write_text(path.read_text().replace("10.0.0.", "192.168.1."))
-    hardware = (HERE / "hardware.nix").read_text()
-    put(host.root / "usr/local/bin/nixos-generate-config", f"#!/bin/sh\ncat <<'END'\n{hardware}END\n", 0o755)
+    for path, text in NIXOS.items():
+        put(host.root / path, text, 0o755)
+    put(host.root / "etc/unbridge",
+        f"link del br0\naddress add 192.168.1.{host.number}/24 dev eth1\nroute add default via 192.168.1.254\n")
+    put(host.root / "root/.ssh/authorized_keys", (scratch / "key.pub").read_text())
+    (host.root / "etc/dropbear").mkdir(exist_ok=True)
+    put(host.root / "etc/systemd/system/sshd.service", SSH_SERVER)
+    (host.root / "etc/systemd/system/multi-user.target.wants/sshd.service").symlink_to("../sshd.service")
+
+
+def prepare_systems():
+    path = "/srv/files/etc/blixard/manifest.json"
+    wanted = json.loads(alpha.succeed(f"cat {path}"))
+    wanted["vms"]["web"] = tunnels.attached(hosts, "web", wanted["vms"]["web"])
+    system = alpha.succeed("nix-store --add /srv/new").strip()
+    (scratch / "built").mkdir()
+    for host in hosts:
+        host.succeed(f"echo {shlex.quote(json.dumps(wanted))} > {path}")
+        (scratch / "built" / host.name).symlink_to(system)
+
+
+def failure_of(commands):
+    code, said = run(commands)
+    assert code == 1 and "Traceback" not in said, said
+    return said
+
+
+def secrets():
+    return [host.succeed(f"stat -c %a {SECRET}; cat {SECRET}") for host in hosts]
 
 
 def run(commands):
@@ -104,12 +141,16 @@ def follow(prose):
 with subtest("three hosts without Blixard"):
     for name, script in PROGRAMS.items():
         put(computer / "bin" / name, f"#!/bin/sh\nset -eu\n{script}", 0o755)
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", scratch / "key"], check=True)
+    tunnels.prepare(hosts)
     for host in hosts:
-        take_away(host)
+        install_nixos(host)
     network.attach_rig()
     start_all()
+    prepare_systems()
     for host in hosts:
         host.fail("command -v blixard")
+        host.wait_for_open_port(22)
 
 lost = None
 proses, kinds, texts = (re.split(r"^```(\w+)\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)[n::3] for n in range(3))
@@ -119,19 +160,46 @@ for number, (prose, kind, text) in enumerate(zip(proses, kinds, texts, strict=Fa
     title = re.findall(r"^#+ (.*)$", "".join(proses[: number + 1]), re.MULTILINE)[-1]
     with subtest(f"{title}: {text.splitlines()[0]}"):
         follow(prose)
-        if lost and f".{lost.number} " in text:
-            text = text.replace(f".{lost.number} ", f".{lost.number % 3 + 1} ")
+        if lost:
+            text = re.sub(rf"(?<=192.168.1.){lost.number}\b", str(lost.number % 3 + 1), text)
         if kind == "nix":
             filled = (HERE / "site.nix").read_text().replace("10.0.0.", "192.168.1.")
             assert text == filled, "the page's site.nix isn't the one that the hosts' files were made of"
+            assert "hosts.alpha.address" in failure_of("nix run .#survey")
             put(computer / "site.nix", text)
-        elif kinds[number + 1 : number + 2] == ["text"]:
-            wanted = shape(texts[number + 1])
-            wait_for(f"what the page says:\n{texts[number + 1]}", lambda: run(text)[1], lambda said: shape(said) == wanted)
-        else:
+        elif kinds[number + 1 : number + 2] != ["text"]:
             status_code, said = run(text)
             assert status_code == 0, said
-        if "@$host reboot" in text:
-            for host in hosts:
-                host.wait_for_shutdown()
-                host.start()
+        elif "nix run" in text:
+            status_code, said = run(text)
+            assert status_code == 0 and said.endswith(texts[number + 1]) and " healthy " in said, said
+        else:
+            wanted = shape(texts[number + 1])
+            wait_for(f"what the page says:\n{texts[number + 1]}", lambda: run(text)[1], lambda said: shape(said) == wanted)
+
+with subtest("the survey has found the facts that the flake's checks use, and keeps an edited file"):
+    found = json.loads((computer / "facts-alpha.json").read_text().replace("192.168.1.", "10.0.0."))
+    assert found == json.loads((HERE / "facts.json").read_text()) | {"capacity": found["capacity"]}, found
+    (computer / "facts-beta.json").write_text("edited")
+    (computer / "hardware-beta.nix").unlink()
+    assert "beta: wrote hardware-beta.nix" in run("nix run .#survey")[1]
+    assert (computer / "facts-beta.json").read_text() == "edited"
+
+with subtest("no secret is replaced, a missing one is copied, and a failed switch ends the deployment"):
+    before = secrets()
+    assert len(set(before)) == 1 and before[0].startswith("600\n")
+    beta.succeed(f"echo other > {SECRET}")
+    assert "not all the same" in failure_of("nix run .#deploy")
+    beta.succeed(f"grep other {SECRET}", f"rm {SECRET}")
+    alpha.succeed("echo 'echo a unit has failed; exit 4' > /run/fault", f"rm {PROFILE}")
+    said = failure_of("nix run .#deploy")
+    assert "alpha: the switch has failed" in said and "a unit has failed" in said and "beta: switching" not in said, said
+    assert secrets() == before
+    alpha.fail("systemctl is-active blixard-deploy")
+
+with subtest("a host that admits no login after its switch reboots into its previous system"):
+    alpha.succeed("echo 'systemctl stop sshd' > /run/fault")
+    assert "alpha: cannot log in after the switch" in failure_of("nix run .#deploy -- --timeout 2")
+    alpha.wait_for_shutdown()
+    alpha.start()
+    alpha.fail(f"test -L {PROFILE}")
