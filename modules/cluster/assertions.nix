@@ -163,7 +163,11 @@ let
       );
       strayVolumes = lib.filter (volume: hasInfix ".." volume.image) microvm.volumes;
       unmade = lib.filter (
-        volume: volume.autoCreate && hasPrefix "/" volume.image && !hasPrefix "/dev/" volume.image && !elem volume.image hostImages
+        volume:
+        volume.autoCreate
+        && hasPrefix "/" volume.image
+        && !hasPrefix "/dev/" volume.image
+        && !elem volume.image hostImages
       ) vm.persistentVolumes;
       badScratch = lib.subtractLists (map (volume: volume.image) (
         lib.filter (volume: volume.autoCreate && !hasPrefix "/dev/" volume.image) microvm.volumes
@@ -176,7 +180,9 @@ let
         uses.words ++ map (share: share.source) uses.shares
       );
       shareSources = map (share: share.source) microvm.shares;
-      hostImages = lib.optionals (vm.host == null) (lib.intersectLists ofHost (map (disk: disk.image) uses.disks));
+      hostImages = lib.optionals (vm.host == null) (
+        lib.intersectLists ofHost (map (disk: disk.image) uses.disks)
+      );
       devices = lib.subtractLists (shareSources ++ hostImages) ofHost;
       common = lib.optionals (vm.replicas > 1 && badMacs == [ ]) (commonAddresses 2 name vm);
       badBridges = lib.filter (
@@ -392,7 +398,12 @@ let
     ) (groupBy (owner: builtins.unsafeDiscardStringContext (toString (of owner))) owners);
 
   # These serve vsock on a socket in the VM's own directory.
-  hasPrivateVsock = identity: elem identity.hypervisor [ "cloud-hypervisor" "firecracker" ];
+  hasPrivateVsock =
+    identity:
+    elem identity.hypervisor [
+      "cloud-hypervisor"
+      "firecracker"
+    ];
 
   apart = concatLists [
     (taken "MAC address"

@@ -1,102 +1,129 @@
 # Warnings about what a VM's hypervisor lacks, or is given past Blixard; see docs/reference/hypervisors.md.
 { lib }:
-    vm:
-    let
- inherit (lib) elem filter hasPrefix optional;
-      inherit (vm.evaluated.config) microvm;
-      fromGuest = vm.config != null;
-      use = ''Use microvm.hypervisor = "qemu" or "cloud-hypervisor".'';
-      neverStops = elem vm.hypervisor [
-        "alioth"
-        "kvmtool"
-        "stratovirt"
-      ];
-      hasNoSocket =
-        if fromGuest then microvm.socket == null else !((lib.head vm.runners).canShutdown or true);
-      unflushed = filter (
-        drive: !(drive.is_read_only or false) && drive.cache_type or null != "Writeback"
-      ) (microvm.firecracker.extraConfig.drives or [ ]);
-      disks = lib.length microvm.volumes + lib.count lib.id [ microvm.storeOnDisk ];
-      extraArgs = map toString microvm.${vm.hypervisor}.extraArgs or [ ];
-      isDiskOption = argument: builtins.match "--?(drive|blockdev|hd[a-d]|disk|rwdisk|block|pmem)" argument != null;
-      isReadOnly = value: builtins.match "(.*,)?(read-?only=(on|true)|ro(=true)?|media=cdrom|snapshot=on|discard_writes=on)(,.*)?" value != null;
-      ownDrives = lib.optionals (vm.hypervisor == "firecracker") microvm.firecracker.extraConfig.drives or [ ];
-      images = map (volume: volume.image) microvm.volumes;
-      pathsOf = map (drive: toString drive.path_on_host or "");
-      unseenDisks =
-        lib.concatLists (lib.zipListsWith (option: value: optional (isDiskOption option && !isReadOnly value) value) extraArgs (lib.drop 1 extraArgs))
-        ++ lib.subtractLists images (pathsOf (filter (drive: !drive.is_read_only or false) ownDrives));
-      droppedDisks = lib.optionals (ownDrives != [ ]) (lib.subtractLists (pathsOf ownDrives) images);
-      cloudHypervisor = lib.getVersion microvm.cloud-hypervisor.package;
-      cutOff = "so every stop, update and drain forcibly powers the VM off, and unsynced writes and saved files are lost";
-    in
-    optional neverStops ''
-      ${vm.hypervisor} cannot ask a guest to shut down, ${cutOff}.
-      ${use}
+vm:
+let
+  inherit (lib)
+    elem
+    filter
+    hasPrefix
+    optional
+    ;
+  inherit (vm.evaluated.config) microvm;
+  fromGuest = vm.config != null;
+  use = ''Use microvm.hypervisor = "qemu" or "cloud-hypervisor".'';
+  neverStops = elem vm.hypervisor [
+    "alioth"
+    "kvmtool"
+    "stratovirt"
+  ];
+  hasNoSocket =
+    if fromGuest then microvm.socket == null else !((lib.head vm.runners).canShutdown or true);
+  unflushed = filter (
+    drive: !(drive.is_read_only or false) && drive.cache_type or null != "Writeback"
+  ) (microvm.firecracker.extraConfig.drives or [ ]);
+  disks = lib.length microvm.volumes + lib.count lib.id [ microvm.storeOnDisk ];
+  extraArgs = map toString microvm.${vm.hypervisor}.extraArgs or [ ];
+  isDiskOption =
+    argument: builtins.match "--?(drive|blockdev|hd[a-d]|disk|rwdisk|block|pmem)" argument != null;
+  isReadOnly =
+    value:
+    builtins.match "(.*,)?(read-?only=(on|true)|ro(=true)?|media=cdrom|snapshot=on|discard_writes=on)(,.*)?" value
+    != null;
+  ownDrives =
+    lib.optionals (vm.hypervisor == "firecracker")
+      microvm.firecracker.extraConfig.drives or [ ];
+  images = map (volume: volume.image) microvm.volumes;
+  pathsOf = map (drive: toString drive.path_on_host or "");
+  unseenDisks =
+    lib.concatLists (
+      lib.zipListsWith (
+        option: value: optional (isDiskOption option && !isReadOnly value) value
+      ) extraArgs (lib.drop 1 extraArgs)
+    )
+    ++ lib.subtractLists images (pathsOf (filter (drive: !drive.is_read_only or false) ownDrives));
+  droppedDisks = lib.optionals (ownDrives != [ ]) (lib.subtractLists (pathsOf ownDrives) images);
+  cloudHypervisor = lib.getVersion microvm.cloud-hypervisor.package;
+  cutOff = "so every stop, update and drain forcibly powers the VM off, and unsynced writes and saved files are lost";
+in
+optional neverStops ''
+  ${vm.hypervisor} cannot ask a guest to shut down, ${cutOff}.
+  ${use}
+''
+++ optional (!neverStops && hasNoSocket) ''
+  the hypervisor has no control socket to ask the guest to shut down, ${cutOff}.
+  Remove microvm.socket = null from the guest.
+''
+++ optional (vm.hypervisor == "firecracker" && hasPrefix "aarch64" vm.system) ''
+  Firecracker cannot ask a guest to shut down on ${vm.system}, so every stop waits for the stop timeout and then kills the VM.
+  ${use}
+''
+++
+  optional
+    (vm.hypervisor == "firecracker" && (if fromGuest then unflushed != [ ] else vm.diskMiB > 0))
     ''
-    ++ optional (!neverStops && hasNoSocket) ''
-      the hypervisor has no control socket to ask the guest to shut down, ${cutOff}.
-      Remove microvm.socket = null from the guest.
+      Firecracker ignores the guest's flush requests unless a drive has cache_type = "Writeback", so a power cut can lose committed writes.
+      Declare the VM with config and without microvm.firecracker.extraConfig.drives, or set that for each writable drive.
     ''
-    ++ optional (vm.hypervisor == "firecracker" && hasPrefix "aarch64" vm.system) ''
-      Firecracker cannot ask a guest to shut down on ${vm.system}, so every stop waits for the stop timeout and then kills the VM.
-      ${use}
-    ''
-    ++
-      optional
-        (vm.hypervisor == "firecracker" && (if fromGuest then unflushed != [ ] else vm.diskMiB > 0))
-        ''
-          Firecracker ignores the guest's flush requests unless a drive has cache_type = "Writeback", so a power cut can lose committed writes.
-          Declare the VM with config and without microvm.firecracker.extraConfig.drives, or set that for each writable drive.
-        ''
-    ++ optional (!vm.kvm && vm.hypervisor != "qemu") ''
-      ${vm.hypervisor} requires KVM, so with kvm = false the VM may be placed on a host where it cannot start.
-      Remove the VM's option kvm.
-    ''
-    ++ lib.optionals fromGuest (
-      optional (unseenDisks != [ ] && vm.host == null) ''
-        the writable disk "${lib.head unseenDisks}" is not a volume, so the VM may start on another host without its data.
-        Declare it in microvm.volumes instead, or set the VM's option host.
+++ optional (!vm.kvm && vm.hypervisor != "qemu") ''
+  ${vm.hypervisor} requires KVM, so with kvm = false the VM may be placed on a host where it cannot start.
+  Remove the VM's option kvm.
+''
+++ lib.optionals fromGuest (
+  optional (unseenDisks != [ ] && vm.host == null) ''
+    the writable disk "${lib.head unseenDisks}" is not a volume, so the VM may start on another host without its data.
+    Declare it in microvm.volumes instead, or set the VM's option host.
+  ''
+  ++ optional (droppedDisks != [ ]) ''
+    microvm.firecracker.extraConfig.drives replaces all drives, and lacks ${lib.concatStringsSep ", " droppedDisks}. Credentials, saved files and the login key are disks too.
+    Remove that list. Blixard sets cache_type = "Writeback" itself.
+  ''
+  ++ optional (microvm.hugepageMem && vm.hypervisor != "cloud-hypervisor") ''
+    microvm.hugepageMem has no effect with ${vm.hypervisor}.
+    Remove it.
+  ''
+  ++
+    optional
+      (
+        microvm.hugepageMem && vm.hypervisor == "cloud-hypervisor" && vm.host == null && vm.requires == { }
+      )
       ''
-      ++ optional (droppedDisks != [ ]) ''
-        microvm.firecracker.extraConfig.drives replaces all drives, and lacks ${lib.concatStringsSep ", " droppedDisks}. Credentials, saved files and the login key are disks too.
-        Remove that list. Blixard sets cache_type = "Writeback" itself.
-      ''
-      ++ optional (microvm.hugepageMem && vm.hypervisor != "cloud-hypervisor") ''
-        microvm.hugepageMem has no effect with ${vm.hypervisor}.
-        Remove it.
-      ''
-      ++ optional (microvm.hugepageMem && vm.hypervisor == "cloud-hypervisor" && vm.host == null && vm.requires == { }) ''
         microvm.hugepageMem is not considered in placement, so the VM may be placed on a host without huge pages, where it fails to start.
         Give the hosts that have them a label, and set the VM's option requires.
       ''
-      ++ optional (vm.hypervisor == "cloud-hypervisor" && lib.any (volume: volume ? imageType) microvm.volumes && lib.versionOlder cloudHypervisor "50.1") ''
+  ++
+    optional
+      (
+        vm.hypervisor == "cloud-hypervisor"
+        && lib.any (volume: volume ? imageType) microvm.volumes
+        && lib.versionOlder cloudHypervisor "50.1"
+      )
+      ''
         cloud-hypervisor ${cloudHypervisor} rejects the image_type of the disk ${lib.head images}, so the VM fails to start.
         Update nixpkgs, or set microvm.cloud-hypervisor.package to version 50.1 or newer.
       ''
-      ++ optional (vm.hypervisor == "crosvm" && lib.any (share: share.proto == "9p") microvm.shares) ''
-        9p shares do not work with microvm.nix's runner for crosvm.
-        Set proto = "virtiofs" in the share.
+  ++ optional (vm.hypervisor == "crosvm" && lib.any (share: share.proto == "9p") microvm.shares) ''
+    9p shares do not work with microvm.nix's runner for crosvm.
+    Set proto = "virtiofs" in the share.
+  ''
+  ++ optional (vm.hypervisor == "stratovirt" && microvm.vsock.cid != null) ''
+    microvm.vsock.cid has no effect with stratovirt, so `blixard ssh` needs a network.
+    ${use}
+  ''
+  ++
+    optional
+      (
+        elem vm.hypervisor [
+          "alioth"
+          "stratovirt"
+        ]
+        && microvm.shares != [ ]
+      )
       ''
-      ++ optional (vm.hypervisor == "stratovirt" && microvm.vsock.cid != null) ''
-        microvm.vsock.cid has no effect with stratovirt, so `blixard ssh` needs a network.
-        ${use}
+        microvm.nix does not support shares with ${vm.hypervisor}, so the guest may fail to boot.
+        Remove microvm.shares. ${use}
       ''
-      ++
-      optional
-        (
-          elem vm.hypervisor [
-            "alioth"
-            "stratovirt"
-          ]
-          && microvm.shares != [ ]
-        )
-        ''
-          microvm.nix does not support shares with ${vm.hypervisor}, so the guest may fail to boot.
-          Remove microvm.shares. ${use}
-        ''
-      ++ optional (vm.hypervisor == "stratovirt" && disks > 4) ''
-        the VM has ${toString disks} disks, including those for its store, login key, credentials and saved files, and some versions of stratovirt support only four.
-        ${use}
-      ''
-    )
+  ++ optional (vm.hypervisor == "stratovirt" && disks > 4) ''
+    the VM has ${toString disks} disks, including those for its store, login key, credentials and saved files, and some versions of stratovirt support only four.
+    ${use}
+  ''
+)

@@ -17,7 +17,9 @@ let
       volumes.syncEveryWrite applies to a standby host, and the VM has none.
       Set the VM's option volumes.replicas = 2, or remove volumes.syncEveryWrite.
     ''
-    ++ lib.optionals ((isReplicated || vm.volumes.moveOnDrain) && vm.sharedStorage.mountPoint == null) (ofMove setting)
+    ++ lib.optionals ((isReplicated || vm.volumes.moveOnDrain) && vm.sharedStorage.mountPoint == null) (
+      ofMove setting
+    )
     ++ lib.optionals isReplicated (ofMirror setting);
 
   # lib.mkManifest has no host settings. Hosts that join with the secret or a token need not be declared, so this is only a hint.
@@ -36,8 +38,7 @@ let
     optional (vm.replicationObstacles != [ ]) ''
       its volumes have only one copy, so it cannot fail over. To accept that, set the VM's option volumes.replicas = 1.
       ${lib.concatStrings vm.replicationObstacles}''
-    ++
-    optional (vm.volumes.replicas > 1 && hasOneHost) ''
+    ++ optional (vm.volumes.replicas > 1 && hasOneHost) ''
       volumes.replicas = 2 needs a second host, but only ${cfg.settings.node.name} is declared. The VM has one copy until another host joins.
       Add a host, and list it in services.blixard.settings.cluster.servers.
     '';
@@ -45,7 +46,9 @@ let
   ofEachVm =
     messages:
     lib.concatLists (
-      lib.mapAttrsToList (name: vm: map (text: "services.blixard.vms.${name}: ${text}") (messages name vm)) vms
+      lib.mapAttrsToList (
+        name: vm: map (text: "services.blixard.vms.${name}: ${text}") (messages name vm)
+      ) vms
     );
 in
 {

@@ -11,7 +11,8 @@ let
   inherit (lib) mkOption types;
   isStated = import ../lib/is-stated.nix { inherit lib; };
   inherit (import ../lib/copy-obstacles.nix { inherit lib; } name config) ofMirror ofMove;
-  followsCluster = cfg.volumes.replicas > 1 && config.diskMiB > 0 && config.sharedStorage.mountPoint == null;
+  followsCluster =
+    cfg.volumes.replicas > 1 && config.diskMiB > 0 && config.sharedStorage.mountPoint == null;
   obstacles = ofMove "Replication" ++ ofMirror "Replication";
 in
 {
@@ -68,7 +69,9 @@ in
       type = types.attrs;
       internal = true;
       readOnly = true;
-      default = lib.filterAttrs (name: value: value != (if name == "replicas" then 1 else options.volumes.${name}.default)) config.volumes;
+      default = lib.filterAttrs (
+        name: value: value != (if name == "replicas" then 1 else options.volumes.${name}.default)
+      ) config.volumes;
       description = "The options in `volumes` that differ from the agent's defaults, as the manifest has them.";
     };
   };

@@ -1,10 +1,19 @@
 # Reports the cluster options that are set on a host which does not evaluate the manifest, and so would be ignored.
-{ config, lib, options, ... }:
+{
+  config,
+  lib,
+  options,
+  ...
+}:
 let
   cfg = config.services.blixard;
   isStated = import ../lib/is-stated.nix { inherit lib; };
   files = map toString (import ../lib/manifest-modules.nix);
-  readByHosts = [ "manifestFile" "microvm" "names" ];
+  readByHosts = [
+    "manifestFile"
+    "microvm"
+    "names"
+  ];
 
   isSet =
     option:
@@ -36,7 +45,10 @@ let
 in
 {
   config = lib.mkIf cfg.enable {
-    assertions = map (message: { assertion = false; inherit message; }) (report ignored.wrong);
+    assertions = map (message: {
+      assertion = false;
+      inherit message;
+    }) (report ignored.wrong);
     warnings = report ignored.right;
   };
 }

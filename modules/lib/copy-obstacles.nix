@@ -7,24 +7,58 @@ let
   minimumQemu = "10.0";
   qemu = lib.getVersion microvm.qemu.package;
   # The relay copies only the files directly in the VM's directory.
-  uncopied = filter (volume: builtins.match "([.]/)?[^./][^/]*" volume.image == null) vm.persistentVolumes;
+  uncopied = filter (
+    volume: builtins.match "([.]/)?[^./][^/]*" volume.image == null
+  ) vm.persistentVolumes;
   notRaw = filter (volume: volume.imageType or "raw" != "raw") vm.persistentVolumes;
 
-  ownSettings = filter (option: !lib.elem (microvm.${vm.hypervisor}.${option} or [ ]) [ [ ] { } ]) [ "extraArgs" "extraConfig" "platformOEMStrings" ];
-  changesUnderQemu =
-    [ "The VM restarts, and keeps its volumes." ]
-    ++ optional (vm.hypervisor == "cloud-hypervisor" && microvm.vsock.cid != null) "It sends no boot notification, so give it a ready check."
-    ++ map (option: "microvm.${vm.hypervisor}.${option} is ignored.") ownSettings
-    ++ optional (microvm.interfaces != [ ]) "Its interfaces can get other names${lib.optionalString (microvm.shares == [ ]) ", such as eth0, because they are on MMIO and not on PCI"}. Match them by MAC address."
-    ++ optional (microvm.vsock.cid != null) "No other QEMU guest may have the vsock CID ${toString microvm.vsock.cid}."
-    ++ optional (microvm.mem == 2048) "QEMU hangs with exactly 2048 MiB. Also set config.microvm.mem = lib.mkForce 2050;"
-    ++ map (option: "QEMU refuses ${option}. Also set config.microvm.${option} = lib.mkForce 0;") (filter (option: microvm.${option} or 0 != 0) [ "hotplugMem" "initialBalloonMem" ])
-    ++ optional microvm.hugepageMem "It gets no huge pages.";
+  ownSettings =
+    filter
+      (
+        option:
+        !lib.elem (microvm.${vm.hypervisor}.${option} or [ ]) [
+          [ ]
+          { }
+        ]
+      )
+      [
+        "extraArgs"
+        "extraConfig"
+        "platformOEMStrings"
+      ];
+  changesUnderQemu = [
+    "The VM restarts, and keeps its volumes."
+  ]
+  ++ optional (
+    vm.hypervisor == "cloud-hypervisor" && microvm.vsock.cid != null
+  ) "It sends no boot notification, so give it a ready check."
+  ++ map (option: "microvm.${vm.hypervisor}.${option} is ignored.") ownSettings
+  ++
+    optional (microvm.interfaces != [ ])
+      "Its interfaces can get other names${
+        lib.optionalString (microvm.shares == [ ]) ", such as eth0, because they are on MMIO and not on PCI"
+      }. Match them by MAC address."
+  ++ optional (
+    microvm.vsock.cid != null
+  ) "No other QEMU guest may have the vsock CID ${toString microvm.vsock.cid}."
+  ++ optional (
+    microvm.mem == 2048
+  ) "QEMU hangs with exactly 2048 MiB. Also set config.microvm.mem = lib.mkForce 2050;"
+  ++ map (option: "QEMU refuses ${option}. Also set config.microvm.${option} = lib.mkForce 0;") (
+    filter (option: microvm.${option} or 0 != 0) [
+      "hotplugMem"
+      "initialBalloonMem"
+    ]
+  )
+  ++ optional microvm.hugepageMem "It gets no huge pages.";
   switch =
     if vm.config == null then
       "Build its runners for QEMU."
     else
-      lib.concatStringsSep "\n  * " ([ ''To switch, add the line services.blixard.vms.${name}.hypervisor = "qemu";'' ] ++ changesUnderQemu);
+      lib.concatStringsSep "\n  * " (
+        [ ''To switch, add the line services.blixard.vms.${name}.hypervisor = "qemu";'' ]
+        ++ changesUnderQemu
+      );
 in
 {
   ofMove =

@@ -19,23 +19,28 @@ let
   namesWarning =
     { options, ... }:
     {
-      warnings = lib.optional (import ./is-stated.nix { inherit lib; } options.services.blixard.names) "services.blixard.names has no effect in lib.mkManifest. Set it in the configuration of each host.";
+      warnings =
+        lib.optional (import ./is-stated.nix { inherit lib; } options.services.blixard.names)
+          "services.blixard.names has no effect in lib.mkManifest. Set it in the configuration of each host.";
     };
   inherit
     (lib.evalModules {
       inherit specialArgs;
-      modules = modules ++ import ./manifest-modules.nix ++ [
-        (pkgs.path + "/nixos/modules/misc/assertions.nix")
-        ../host/package.nix
-        namesWarning
-        {
-          _module.args = { inherit pkgs; };
-          services.blixard = {
-            inherit package;
-            microvm = lib.mkDefault microvm;
-          };
-        }
-      ];
+      modules =
+        modules
+        ++ import ./manifest-modules.nix
+        ++ [
+          (pkgs.path + "/nixos/modules/misc/assertions.nix")
+          ../host/package.nix
+          namesWarning
+          {
+            _module.args = { inherit pkgs; };
+            services.blixard = {
+              inherit package;
+              microvm = lib.mkDefault microvm;
+            };
+          }
+        ];
     })
     config
     ;

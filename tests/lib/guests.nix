@@ -103,7 +103,12 @@ let
   };
   carrier = onHost [
     routedTap
-    { services.blixard = { inherit manifestFile; scheduling.preemption = true; }; }
+    {
+      services.blixard = {
+        inherit manifestFile;
+        scheduling.preemption = true;
+      };
+    }
   ];
 
   agree =
@@ -122,8 +127,12 @@ let
 
   manifestFailures =
     lib.optional (!lib.any (hasInfix "mx1") manifestFile.warnings) "lib.mkManifest drops warnings"
-    ++ lib.optional (!lib.any (hasInfix "names has no effect") manifestFile.warnings) "lib.mkManifest ignores a host's option"
-    ++ lib.optional (!lib.any (hasInfix "preemption would be ignored") carrier.warnings) "a host ignores a cluster option"
+    ++ lib.optional (
+      !lib.any (hasInfix "names has no effect") manifestFile.warnings
+    ) "lib.mkManifest ignores a host's option"
+    ++ lib.optional (
+      !lib.any (hasInfix "preemption would be ignored") carrier.warnings
+    ) "a host ignores a cluster option"
     ++ lib.optional (
       !lib.any (hasInfix "tap7-0") carrier.warnings
     ) "a host that uses lib.mkManifest's result misses a renamed tap"

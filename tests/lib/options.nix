@@ -44,7 +44,15 @@ let
   isOfVms = hasPrefix "services.blixard.vms";
   isOfCluster =
     name:
-    lib.any (prefix: hasPrefix "services.blixard.${prefix}" name) [ "cluster." "cpuModel" "defaultDeny." "networks" "nodes" "scheduling." "volumes." ];
+    lib.any (prefix: hasPrefix "services.blixard.${prefix}" name) [
+      "cluster."
+      "cpuModel"
+      "defaultDeny."
+      "networks"
+      "nodes"
+      "scheduling."
+      "volumes."
+    ];
   isOfSettings = hasPrefix "services.blixard.settings";
   isOfHost = name: !(isOfVms name || isOfCluster name || isOfSettings name);
 

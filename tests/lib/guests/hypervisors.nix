@@ -6,13 +6,35 @@ let
   warned = words: hypervisor: microvm: {
     warned = words;
     vm.credentials.token = "/run/token";
-    vm.config.microvm = microvm // { inherit hypervisor; };
+    vm.config.microvm = microvm // {
+      inherit hypervisor;
+    };
   };
 in
 {
-  "a writable disk in the arguments" = warned "\"file=b.img\" is not a volume" "qemu" { qemu.extraArgs = [ "-drive" "file=a.iso,media=cdrom" "-drive" "file=b.img" ]; };
-  "a list of drives without Blixard's" = warned "lacks credentials.disk" "firecracker" { firecracker.extraConfig.drives = [ { path_on_host = "store"; is_read_only = true; } ]; };
+  "a writable disk in the arguments" = warned "\"file=b.img\" is not a volume" "qemu" {
+    qemu.extraArgs = [
+      "-drive"
+      "file=a.iso,media=cdrom"
+      "-drive"
+      "file=b.img"
+    ];
+  };
+  "a list of drives without Blixard's" = warned "lacks credentials.disk" "firecracker" {
+    firecracker.extraConfig.drives = [
+      {
+        path_on_host = "store";
+        is_read_only = true;
+      }
+    ];
+  };
   "huge pages on any host" = warned "without huge pages" "cloud-hypervisor" { hugepageMem = true; };
-  "an old cloud-hypervisor" = warned "50.1 or newer" "cloud-hypervisor" { cloud-hypervisor.package = pkgs.cloud-hypervisor // { version = "49.0"; }; };
-  "9p under crosvm" = warned "9p shares do not work" "crosvm" { shares = [ (share "9p" "/nix/store") ]; };
+  "an old cloud-hypervisor" = warned "50.1 or newer" "cloud-hypervisor" {
+    cloud-hypervisor.package = pkgs.cloud-hypervisor // {
+      version = "49.0";
+    };
+  };
+  "9p under crosvm" = warned "9p shares do not work" "crosvm" {
+    shares = [ (share "9p" "/nix/store") ];
+  };
 }

@@ -59,17 +59,30 @@ in
         standbyTimeoutSeconds = 60;
       };
   };
-  "the cluster's default replicates a VM with volumes" = byDefault { } // { holds = { entry, ... }: entry.volumes == { replicas = 2; }; };
-  "the cluster's default ignores a VM without volumes" = byDefault { volumes = [ ]; } // { holds = { entry, ... }: !(entry ? volumes); };
-  "the cluster's default switches no hypervisor, and lists what that would change" = byDefault { hypervisor = "firecracker"; mem = 2048; } // {
-    warned = "config.microvm.mem = lib.mkForce 2050";
-    holds = { entry, ... }: !(entry ? volumes) && entry.hypervisor == "firecracker";
+  "the cluster's default replicates a VM with volumes" = byDefault { } // {
+    holds = { entry, ... }: entry.volumes == { replicas = 2; };
   };
-  "one line switches a guest to QEMU" = changed (byDefault { hypervisor = lib.mkForce "firecracker"; }) {
-    vm.hypervisor = "qemu";
-    holds = { entry, replica, ... }: entry.volumes.replicas == 2 && replica.hypervisor == "qemu";
+  "the cluster's default ignores a VM without volumes" = byDefault { volumes = [ ]; } // {
+    holds = { entry, ... }: !(entry ? volumes);
   };
-  "one copy on purpose has no warning" = changed (byDefault { hypervisor = "firecracker"; }) { vm.volumes.replicas = 1; };
+  "the cluster's default switches no hypervisor, and lists what that would change" =
+    byDefault {
+      hypervisor = "firecracker";
+      mem = 2048;
+    }
+    // {
+      warned = "config.microvm.mem = lib.mkForce 2050";
+      holds = { entry, ... }: !(entry ? volumes) && entry.hypervisor == "firecracker";
+    };
+  "one line switches a guest to QEMU" =
+    changed (byDefault { hypervisor = lib.mkForce "firecracker"; })
+      {
+        vm.hypervisor = "qemu";
+        holds = { entry, replica, ... }: entry.volumes.replicas == 2 && replica.hypervisor == "qemu";
+      };
+  "one copy on purpose has no warning" = changed (byDefault { hypervisor = "firecracker"; }) {
+    vm.volumes.replicas = 1;
+  };
   "a replicated store overlay does not prevent failover" = replicated overlay;
   "any hypervisor moves on a drain" = moved { hypervisor = "cloud-hypervisor"; } // {
     holds = { entry, ... }: entry.volumes == { moveOnDrain = true; };

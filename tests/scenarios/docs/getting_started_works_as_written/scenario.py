@@ -131,7 +131,7 @@ def follow(prose):
     """Performs the manual steps that the page describes between two blocks."""
     global lost
     if "Cut the power to the host that runs `web-0`" in prose:
-        lost = wait_for_vm(hosts, "web-0")
+        lost = named(hosts, wait_for_state(alpha, "web-0", "running")["node"])
         lost.crash()
     if "Power the host on again" in prose:
         lost.start()
