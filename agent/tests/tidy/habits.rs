@@ -26,7 +26,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
     ("rig/demo.py", "waits until guests answer, and shows what it waits for"),
     ("rig/guest_agent.py", "waits until a command has exited"),
-    ("with_its_usb_device/scenario.py", "its guest waits for the device, and sends 20 packets a second"),
+    ("an_appliance_fails_over_with_its_usb_device/scenario.py", "its guest polls, and sends 20 packets a second"),
     ("rig/host.py", "waits until a host has booted or is frozen"),
     ("rig/image_vms.py", "waits until the UEFI shell responds"),
     ("rig/machine.py", "waits for the conditions that a scenario names"),
