@@ -13,6 +13,7 @@ use blixard_sys::input;
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions};
 use serde_json::Value;
 
+use super::user_data;
 use crate::files::fd_link;
 use crate::runner::{CLOUD_INIT_DISK, Runner};
 use crate::shell::word;
@@ -54,6 +55,11 @@ fn build(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, CloudInitErr
         total_bytes += contents.len();
         if total_bytes > limits::CLOUD_INIT.max {
             return Err(CloudInitError::TooLarge);
+        }
+        if name == "user-data"
+            && let Some(defect) = user_data::defect(&contents)
+        {
+            eprintln!("blixard gate: cloud-init will ignore the user data in {}: {defect}", word(&path));
         }
         if name == NETWORK_CONFIG && unit.addresses.is_some() {
             contents = with_addresses(&contents, runner, unit)

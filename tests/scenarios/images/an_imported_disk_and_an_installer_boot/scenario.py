@@ -78,6 +78,7 @@ with subtest("UEFI finds the partition of a disk with large sectors, and user da
     assert "image.sectorSize" in alpha.fail("blixard check-image /srv/large --sector-size 512 2>&1")
     apply(alpha, image_manifest(hosts, {"sectors": "/srv/large"}))
     assert "/srv/user-data" in wait_for_problem(alpha, "user-data-ignored")["message"]
+    wait_for_line("sectors-0", "will ignore the user data")
     assert "HD(1,GPT" in uefi_shell(alpha, "sectors-0", "map -r").replace("\n", "")
 
 with subtest("the plan of a reboot names what the host has lost since it started the guest"):
