@@ -10,16 +10,20 @@ import json
 import secrets
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
+from facts import Table, is_of_another_machine
 from remote import Failure, Host, Unreachable, nix, read_hosts, run_app
 
+# The code and the subject of each.
+Errors = set[tuple[str, str]]
 # As in hosts/agent.nix.
 SECRET = "/var/lib/secrets/blixard"
 UNIT = "blixard-deploy.service"
 RESULT = "/run/blixard-deploy.result"
 LOG = "/run/blixard-deploy.log"
+HEARTBEAT = "/run/blixard-deploy.heartbeat"
 POLL_SECONDS = 1
 
 
@@ -28,11 +32,18 @@ def main() -> None:
     parser.add_argument("--boot", action="store_true", help="install the systems for the next boot, without a switch")
     parser.add_argument("--timeout", type=int, default=300, metavar="SECONDS",
                         help="how long to wait for a login after a switch, and for a healthy cluster (default: 300)")
+    parser.add_argument("--skip", action="append", default=[], metavar="HOST", help="leave out a host that is down")
     arguments = parser.parse_args()
     if arguments.timeout < 1:
         parser.error("--timeout must be positive")
-    hosts = read_hosts()
+    listed = read_hosts()
+    hosts = [host for host in listed if host.name not in arguments.skip]
+    if not hosts or len(hosts) + len(set(arguments.skip)) != len(listed):
+        parser.error("--skip must name hosts in site.nix, but not all")
+    for host in hosts:
+        prepare(host, arguments.timeout)
     share_secret(hosts)
+    known = errors_of(read_status(hosts[0]))
     unbuilt = Failure("cannot build the hosts; none was switched", "fix the error above")
     (built,) = json.loads(nix(unbuilt, "build", ".#hosts", "--json", "--no-link"))
     systems = {host: str(Path(built["outputs"]["out"], host.name).readlink()) for host in hosts}
@@ -43,13 +54,28 @@ def main() -> None:
         nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
     for host, system in systems.items():
         if not arguments.boot:
+            was_member = has_quorum(read_status(host))
             switch(host, system, arguments.timeout)
+            if was_member and not has_quorum(wait_for_status(host, has_quorum, arguments.timeout)):
+                raise Failure(f"{host.name}: its agent has not rejoined the cluster, and its boot default is unchanged",
+                              "see `journalctl -u blixard` there; deploy a fix, or reboot it into its previous system")
         host.run("make the system its boot default",
                  f"nix-env --profile /nix/var/nix/profiles/system --set {system}; {system}/bin/switch-to-configuration boot")
     if arguments.boot:
         print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
     else:
-        report(hosts, arguments.timeout)
+        report(hosts, known, arguments.timeout)
+
+
+def prepare(host: Host, timeout: int) -> None:
+    """Cancels the reboot of an interrupted deployment, and checks that the host is the one that was surveyed."""
+    if host.run("look for an earlier switch", f"systemctl is-active {UNIT} || true").split()[-1:] == ["active"]:
+        host.say("waiting for an earlier switch")
+        confirm(host, timeout)
+    path = Path(f"facts-{host.name}.json")
+    if is_of_another_machine(path, host.address, host.run("read its interfaces", "ip link")):
+        raise Failure(f"{host.name}: {path} does not describe the machine at {host.address}; no host was switched",
+                      f"correct site.nix, or delete that file and hardware-{host.name}.nix, and run `nix run .#survey`")
 
 
 def share_secret(hosts: list[Host]) -> None:
@@ -68,23 +94,25 @@ def share_secret(hosts: list[Host]) -> None:
             host.run("install the cluster secret", f"""
                 umask 077; mkdir -p {Path(SECRET).parent}
                 echo {secret} | base64 -d > {SECRET}.new; sync {SECRET}.new
+                [ -s {SECRET} ] || rm -f {SECRET}
                 ln {SECRET}.new {SECRET}; rm {SECRET}.new""")
 
 
 def switch(host: Host, system: str, timeout: int) -> None:
-    """Activates a system in a unit on the host, which outlasts the connection, and reboots the host unless it is stopped."""
-    host.say("switching")
+    """Activates a system in a unit on the host, which outlasts the connection, and reboots the host once logins cease."""
+    host.say(f"switching; the output is in {LOG} there")
     # networkd applies its configuration shortly after the switch.
-    activation = (f"{system}/bin/switch-to-configuration test > {LOG} 2>&1; result=$?; sleep 2; echo $result > {RESULT}; "
-                  f"sleep {timeout}; systemctl reboot")
+    activation = f"sleep 1; {system}/bin/switch-to-configuration test > {LOG} 2>&1; code=$?; sleep 2; echo $code > {RESULT}"
+    watchdog = (f"idle=0; while [ $idle -lt {timeout} ]; do sleep 1; idle=$((idle + 1)); "
+                f"! rm {HEARTBEAT} 2> /dev/null || idle=0; done; systemctl reboot")
     try:
         host.run("start the switch", f"""
-            [ ! -s {RESULT} ] || systemctl stop {UNIT} || true
             rm -f {RESULT}
-            systemd-run --quiet --collect --unit {UNIT} -E PATH -E LOCALE_ARCHIVE /bin/sh -c 'sleep 1; {activation}'""")
+            systemd-run --quiet --collect --unit {UNIT} -E PATH -E LOCALE_ARCHIVE /bin/sh -c '({activation}) & {watchdog}'
+        """)
         result = confirm(host, timeout)
     except KeyboardInterrupt:
-        host.say(f"it reboots into its previous system in {timeout} s, unless you run `systemctl stop {UNIT}` there")
+        host.say(f"it reboots into its previous system in {timeout} s, unless you deploy again")
         raise
     if result != "0":
         log = host.run("read the log of the switch", f"tail -n 30 {LOG}").strip()
@@ -97,7 +125,7 @@ def confirm(host: Host, timeout: int) -> str:
     script = f"""
         if ! systemctl is-active --quiet {UNIT}; then echo rebooted
         elif [ -s {RESULT} ]; then systemctl stop {UNIT}; cat {RESULT}; rm {RESULT}
-        else echo running
+        else touch {HEARTBEAT}; echo running
         fi"""
     reached_at = time.monotonic()
     while time.monotonic() - reached_at < timeout:
@@ -115,36 +143,52 @@ def confirm(host: Host, timeout: int) -> str:
                   f"check sshKey in site.nix, and the network in facts-{host.name}.json")
 
 
-def report(hosts: list[Host], timeout: int) -> None:
-    """Waits for the cluster, and prints its status and its services. Fails unless it is healthy."""
+def report(hosts: list[Host], known: Errors, timeout: int) -> None:
+    """Waits for the cluster, and prints its status and its services. Fails if it has other errors than the known ones."""
     print("waiting for the cluster", flush=True)
-    deadline = time.monotonic() + timeout
-    while not is_ready(status := read_status(hosts[0]), hosts) and time.monotonic() < deadline:
-        time.sleep(POLL_SECONDS)
+    status = wait_for_status(hosts[0], lambda seen: is_ready(seen, hosts, known), timeout)
     print("\n" + hosts[0].run("read the status", "blixard status 2>&1 || true"))
     for service in status.get("services", []):
         for port in service["ports"]:
             for address in [port["address"]] if port["address"] else [host.bracketed for host in hosts]:
                 print(f"{service['vm']}: {endpoint(address, port)}")
     sys.stdout.flush()
-    if not is_ready(status, hosts):
+    if not is_ready(status, hosts, known):
         raise Failure("all hosts have switched, but the cluster is not healthy yet", "follow the hints in its status")
 
 
-def read_status(host: Host) -> dict[str, Any]:
-    _, brace, rest = host.run("read the status", "blixard status --json || true").partition("{")
-    status: dict[str, Any] = json.loads(brace + rest or "{}")
+def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int) -> Table:
+    """Returns the first status that meets the condition, or the last one before the timeout."""
+    deadline = time.monotonic() + timeout
+    while not condition(status := read_status(host)) and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
     return status
 
 
-def is_ready(status: dict[str, Any], hosts: list[Host]) -> bool:
+def read_status(host: Host) -> Table:
+    _, brace, rest = host.run("read the status", "blixard status --json || true").partition("{")
+    status: Table = json.loads(brace + rest or "{}")
+    return status
+
+
+def has_quorum(status: Table) -> bool:
+    return bool((status.get("cluster") or {}).get("quorum"))
+
+
+def errors_of(status: Table) -> Errors:
+    problems = status.get("problemDetails", [])
+    return {(each["code"], json.dumps(each["subject"])) for each in problems if each["severity"] == "error"}
+
+
+def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:
     return bool(
-        status.get("healthy")
+        has_quorum(status)
+        and errors_of(status) <= known
         and {node["name"] for node in status["nodes"]} >= {host.name for host in hosts}
         and all(vm["state"] not in ("pending", "starting") for vm in status["vms"]))
 
 
-def endpoint(address: str, port: dict[str, Any]) -> str:
+def endpoint(address: str, port: Table) -> str:
     scheme = {("tcp", 80): "http", ("tcp", 443): "https"}.get((port["protocol"], port["guestPort"]))
     if not scheme:
         return f"{address}:{port['port']}/{port['protocol']}"

@@ -4,16 +4,31 @@ import ipaddress
 import json
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 Table = dict[str, Any]
 # The uids of NixOS's normal users.
 NORMAL_UIDS = range(1000, 30000)
+BLIXARD_INTERFACES = ("blixard", "bx-")
+FLOATING_LABEL = "blixard-float"
 
 
 def parse_sections(output: str) -> dict[str, str]:
     parts = re.split(r"^@@ (\S+)$", output, flags=re.MULTILINE)[1:]
     return {name: text.strip() for name, text in zip(parts[::2], parts[1::2], strict=True)}
+
+
+def is_of_another_machine(path: Path, address: str, interfaces: str) -> bool:
+    """Compares the main link in a file of facts with a host's address, and with any listing of its interfaces."""
+    try:
+        return any(
+            link["permanentMac"].lower() not in interfaces
+            or address not in [one["Address"].partition("/")[0] for one in link["addresses"]]
+            for link in json.loads(path.read_text())["links"] or [] if link["isMain"])
+    except (OSError, ValueError, KeyError, TypeError):
+        # The build names what is wrong with the file.
+        return False
 
 
 @dataclass
@@ -76,13 +91,15 @@ class Survey:
         return servers
 
     def _links(self) -> list[Table] | None:
+        if not self._has_plain_routing():
+            return None
         links: list[Table] = json.loads(self.sections["links"])
         kept = []
         for link in links:
             addresses = [one for one in link["addr_info"] if self._is_kept(one)]
-            if not addresses:
-                continue
             name = link["ifname"]
+            if not addresses or name.startswith(BLIXARD_INTERFACES):
+                continue
             routes = self._routes(name)
             is_main = any(one["local"] == self.address for one in addresses)
             ports = [other for other in links if other.get("master") == name and _kind(other) != "tun"]
@@ -110,7 +127,21 @@ class Survey:
             self.notes.append(f"no interface has {self.address}; check that the other hosts reach it at that address")
         return kept
 
+    def _has_plain_routing(self) -> bool:
+        routes = [route for section in ("routes4", "routes6") for route in json.loads(self.sections[section] or "[]")]
+        for route in routes:
+            if "nexthops" in route and route.get("protocol") != "ra":
+                self.notes.append(f"its route to {route['dst']} has several paths; configure the network in a module")
+                return False
+            if "type" in route:
+                self.notes.append(f"the deployment does not keep the {route['type']} route to {route['dst']}")
+        for rule in self.sections["rules"].splitlines():
+            self.notes.append(f"the deployment does not keep the routing rule {' '.join(rule.split())}")
+        return True
+
     def _is_kept(self, address: Table) -> bool:
+        if address.get("label") == FLOATING_LABEL:
+            return False
         # Router advertisements provide the dynamic IPv6 addresses again.
         is_advertised = address["family"] == "inet6" and address.get("dynamic", False)
         return bool(address["local"] == self.address or (address["scope"] == "global" and not is_advertised))
@@ -132,6 +163,10 @@ class Survey:
                     route |= {"Gateway": gateway, "GatewayOnLink": True}
                 if "metric" in found:
                     route["Metric"] = found["metric"]
+                if "prefsrc" in found:
+                    route["PreferredSource"] = found["prefsrc"]
+                if mtu := found.get("metrics", [{}])[0].get("mtu"):
+                    route["MTUBytes"] = str(mtu)
                 routes.append(route)
         return routes
 

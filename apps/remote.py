@@ -61,7 +61,7 @@ def read_hosts() -> list[Host]:
     if not Path("site.nix").exists():
         raise Failure("this directory has no site.nix", "run the command in the directory of your flake")
     unreadable = Failure("cannot read the hosts in site.nix", "correct the file")
-    addresses = "builtins.mapAttrs (_: host: toString host.address)"
+    addresses = "builtins.mapAttrs (_: host: toString host.address or null)"
     listed = json.loads(nix(unreadable, "eval", "--json", "--file", "site.nix", "hosts", "--apply", addresses))
     hosts = [_parse_host(name, address) for name, address in listed.items()]
     if not hosts or len({host.address for host in hosts}) < len(hosts):

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from facts import Survey, parse_sections
+from facts import Survey, is_of_another_machine, parse_sections
 from remote import Failure, Host, read_hosts, run_app
 
 VIRTUAL_HOST = """it is a virtual machine, so its VMs fail over only after `blixard node confirm-dead`.
@@ -36,8 +36,11 @@ def survey(host: Host) -> dict[str, str]:
         raise Failure(f"{host.name}: the template is for x86_64 hosts", "add Blixard to a flake of your own")
     found = Survey(sections, host.address)
     write_new(host, Path(f"hardware-{host.name}.nix"), sections["hardware"])
-    is_new = write_new(host, Path(f"facts-{host.name}.json"), json.dumps(found.facts(), indent=2))
+    path = Path(f"facts-{host.name}.json")
+    is_new = write_new(host, path, json.dumps(found.facts(), indent=2))
     warnings = found.notes if is_new else []
+    if is_of_another_machine(path, host.address, sections["links"]):
+        warnings.append(f"{path} does not describe the machine at {host.address}. Delete its files, or correct site.nix.")
     if sections["hypervisor"] not in ("", "none"):
         warnings.append(VIRTUAL_HOST)
     if not sections["kvm"]:

@@ -6,6 +6,7 @@ section hardware; nixos-generate-config --show-hardware-config
 section links; ip -json -details address
 section routes4; ip -json -4 route
 section routes6; ip -json -6 route
+section rules; { ip -4 rule; ip -6 rule; } | grep -vE 'from all lookup (local|main|default) *$' || true
 section wireless; ls -d /sys/class/net/*/wireless 2> /dev/null | cut -d / -f 5
 section resolvers; cat /run/systemd/resolve/resolv.conf /etc/resolv.conf 2> /dev/null || true
 section ssh-port; echo "${SSH_CONNECTION##* }"

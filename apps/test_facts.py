@@ -15,7 +15,7 @@ def link(name, *addresses, kind=None, **fields):
 
 
 def survey(links=(), routes4=(), routes6=(), **texts):
-    empty = "wireless resolvers host-id boot-installer grub-state grub-entries esp state-versions users passwd"
+    empty = "rules wireless resolvers host-id boot-installer grub-state grub-entries esp state-versions users passwd"
     sections = dict.fromkeys(empty.split(), "") | dict.fromkeys(["cpus", "disk-mib", "memory-kib", "ssh-port"], "22")
     sections |= {"links": json.dumps(links), "routes4": json.dumps(routes4), "routes6": json.dumps(routes6)}
     found = Survey(sections | {"release": "26.05"} | {key.replace("_", "-"): text for key, text in texts.items()}, ADDRESS)
@@ -27,7 +27,7 @@ class Facts(unittest.TestCase):
         six = {"family": "inet6", "prefixlen": 64}
         facts, notes = survey(
             [link("eth0", {"local": ADDRESS, "prefixlen": 32, "dynamic": True}, six | {"local": "2001:db8::2"},
-                  six | {"local": "2001:db8::77", "dynamic": True}),
+                  six | {"local": "2001:db8::77", "dynamic": True}, {"local": "203.0.113.9", "label": "blixard-float"}),
              link("docker0", {"local": "172.17.0.1"}, kind="bridge"), link("veth1", kind="veth", master="docker0")],
             [{"dst": "default", "gateway": "172.31.1.1", "dev": "eth0", "protocol": "dhcp"}],
             [{"dst": "default", "gateway": "fe80::1", "dev": "eth0"}, {"dst": "fd00::/64", "dev": "eth0", "protocol": "ra"}])
@@ -43,6 +43,16 @@ class Facts(unittest.TestCase):
         for links in ([link("bond0", own, kind="bond")], [link("eth0", own), link("wlan0", {"local": "10.0.0.2"})],
                       [link("br0", own, kind="bridge"), link("a", master="br0"), link("b", master="br0")]):
             self.assertIsNone(survey(links, default, wireless="wlan0")[0]["links"])
+
+    def test_no_routing_is_dropped_in_silence(self):
+        links = [link("eth0", {"local": ADDRESS})]
+        self.assertIsNone(survey(links, [{"dst": "default", "nexthops": []}])[0]["links"])
+        routes = [{"dst": "10.1.0.0/16", "dev": "eth0", "prefsrc": ADDRESS, "metrics": [{"mtu": 1400}]},
+                  {"dst": "10.2.0.0/16", "type": "blackhole"}]
+        facts, notes = survey(links, routes, rules="9:\tfrom 10.0.0.2 lookup 7")
+        self.assertEqual(facts["links"][0]["routes"],
+                         [{"Destination": "10.1.0.0/16", "PreferredSource": ADDRESS, "MTUBytes": "1400"}])
+        self.assertRegex(notes, "blackhole.*\n.*lookup 7")
 
     def test_the_active_boot_loader_counts_and_not_its_predecessor(self):
         def loader(installer, state):

@@ -32,7 +32,7 @@ NIXOS = {
     "srv/new/bin/switch-to-configuration": """#!/bin/sh -e
 [ $1 = test ] || exit 0
 [ ! -e /run/fault ] || exec sh /run/fault
-cp --archive /srv/files/etc /srv/files/usr /
+cp --archive --no-clobber /srv/files/etc /srv/files/usr /
 ln -sf /usr/local/bin/blixard /usr/bin
 systemctl daemon-reload
 systemctl start sockets.target multi-user.target
@@ -74,6 +74,7 @@ def install_nixos(host):
             kept = files / path.relative_to(host.root)
             kept.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(path, kept)
+    (host.root / SECRET.lstrip("/")).unlink()
     loads = files / "etc/systemd/system/blixard.service"
     loads.write_text(re.sub(r"(?<=cluster-secret:).*", SECRET, loads.read_text()))
     for path in (files / "etc/blixard").iterdir():
@@ -134,7 +135,12 @@ def follow(prose):
         lost = named(hosts, wait_for_state(alpha, "web-0", "running")["node"])
         lost.crash()
     if "Power the host on again" in prose:
+        wait_for("the failover", lambda: row(status(hosts[lost.number % 3])["vms"], "instance", "web-0"),
+                 lambda vm: vm.get("state") == "running" and vm["node"] != lost.name)
+        code, said = run(f"nix run .#deploy -- --skip {lost.name}")
+        assert code == 0, said
         lost.start()
+        lost.wait_for_open_port(22)
         lost = None
 
 
@@ -180,6 +186,8 @@ for number, (prose, kind, text) in enumerate(zip(proses, kinds, texts, strict=Fa
 with subtest("the survey has found the facts that the flake's checks use, and keeps an edited file"):
     found = json.loads((computer / "facts-alpha.json").read_text().replace("192.168.1.", "10.0.0."))
     assert found == json.loads((HERE / "facts.json").read_text()) | {"capacity": found["capacity"]}, found
+    shutil.copy(computer / "facts-alpha.json", computer / "facts-beta.json")
+    assert "facts-beta.json does not describe" in failure_of("nix run .#deploy")
     (computer / "facts-beta.json").write_text("edited")
     (computer / "hardware-beta.nix").unlink()
     assert "beta: wrote hardware-beta.nix" in run("nix run .#survey")[1]
@@ -190,15 +198,22 @@ with subtest("no secret is replaced, a missing one is copied, and a failed switc
     assert len(set(before)) == 1 and before[0].startswith("600\n")
     beta.succeed(f"echo other > {SECRET}")
     assert "not all the same" in failure_of("nix run .#deploy")
-    beta.succeed(f"grep other {SECRET}", f"rm {SECRET}")
+    beta.succeed(f"grep other {SECRET}", f": > {SECRET}")
     alpha.succeed("echo 'echo a unit has failed; exit 4' > /run/fault", f"rm {PROFILE}")
     said = failure_of("nix run .#deploy")
     assert "alpha: the switch has failed" in said and "a unit has failed" in said and "beta: switching" not in said, said
     assert secrets() == before
     alpha.fail("systemctl is-active blixard-deploy")
 
-with subtest("a host that admits no login after its switch reboots into its previous system"):
-    alpha.succeed("echo 'systemctl stop sshd' > /run/fault")
+with subtest("the reboot of an interrupted deployment is cancelled, and an agent that does not return ends the deployment"):
+    gamma.succeed("echo 0 > /run/blixard-deploy.result; systemd-run --collect --unit blixard-deploy tail -f /dev/null")
+    alpha.succeed("echo 'systemctl stop blixard.service blixard*.socket' > /run/fault")
+    said = failure_of("nix run .#deploy -- --timeout 10")
+    assert "alpha: its agent has not rejoined" in said and "beta: switching" not in said, said
+    gamma.fail("systemctl is-active blixard-deploy")
+
+with subtest("a host that admits no login while its switch hangs reboots into its previous system"):
+    alpha.succeed("echo 'systemctl stop sshd; tail -f /dev/null' > /run/fault")
     assert "alpha: cannot log in after the switch" in failure_of("nix run .#deploy -- --timeout 2")
     alpha.wait_for_shutdown()
     alpha.start()
