@@ -47,13 +47,21 @@ let
       ];
     };
   hosts = lib.mapAttrs host site.hosts;
+  passInputs = { config, ... }: {
+    config.specialArgs = lib.mkIf (config.config != null) { inputs = lib.mkDefault inputs; };
+  };
   manifest = blixard.lib.mkManifest {
     inherit specialArgs;
     # Guests use the first host's packages, with its overlays.
     inherit (lib.head (lib.attrValues hosts)) pkgs;
     modules = [
       (file "vms.nix")
-      { services.blixard.vms = { }; }
+      {
+        options.services.blixard.vms = lib.mkOption {
+          type = lib.types.nullOr (lib.types.attrsOf (lib.types.submodule passInputs));
+        };
+        config.services.blixard.vms = { };
+      }
     ]
     ++ lib.filter lib.pathExists [ (file "web.nix") ];
   };

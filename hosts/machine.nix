@@ -47,9 +47,20 @@ let
       };
   main = lib.findFirst isForVms null links;
   inherit (config.services.blixard) rendered settings;
+  ownBridges =
+    lib.attrNames config.networking.bridges
+    ++ lib.mapAttrsToList (_: netdev: netdev.netdevConfig.Name or null) config.systemd.network.netdevs;
+  neededBridges = map (lib.removePrefix "bridge:") (
+    lib.filter (lib.hasPrefix "bridge:") rendered.needs
+  );
+  missingBridges = lib.subtractLists ownBridges (lib.unique neededBridges);
 in
 {
   assertions = [
+    {
+      assertion = builtins.match ".*(ssh|ecdsa)-[^ ]+ +AAAA.*" site.sshKey != null;
+      message = "sshKey in site.nix is not a public key. Use the contents of a file such as ~/.ssh/id_ed25519.pub.";
+    }
     {
       assertion =
         facts.links != null && facts.bootLoader != null || site.hosts.${name}.modules or [ ] != [ ];
@@ -58,13 +69,19 @@ in
   ];
   warnings =
     lib.optional (settings.vms.bridge == null && rendered.bridgedVms != [ ])
-      "${name} has no bridge, so the taps of ${toString rendered.bridgedVms} are connected to nothing. Set bridge = true in site.nix, or give the VMs a private network instead.";
+      "${name} has no bridge, so the taps of ${toString rendered.bridgedVms} are connected to nothing. Set bridge = true in site.nix, or replace the taps in microvm.interfaces with the VM's option network."
+    ++ map (
+      bridge:
+      "${name} has no bridge ${bridge}, so the VMs that name it cannot run there. Create it in host.nix, or give their interfaces type = \"tap\" without a bridge, and set bridge = true in site.nix."
+    ) missingBridges;
 
   boot.loader = lib.mapAttrsRecursive (_: lib.mkDefault) (lib.defaultTo { } facts.bootLoader);
   system.stateVersion = lib.mkDefault facts.stateVersion;
   services.openssh = {
     enable = true;
     ports = [ facts.sshPort ];
+    settings.PasswordAuthentication = lib.mkDefault false;
+    settings.KbdInteractiveAuthentication = lib.mkDefault false;
   };
 
   networking = {

@@ -50,9 +50,12 @@ let
           ''* If the guest only reads it, set proto = "virtiofs"; readOnly = true; in the share. The VM then runs on the hosts that have the directory.'';
       secrets = ''
         * If it holds secrets, replace the share with this option of the VM for each FILE, which the guest reads from /run/credstore/FILE:
-            credentials."FILE" = ${escapeNixString "${if isHidden directory then "/run/secrets" else directory}/FILE"};'';
+            credentials."FILE" = ${escapeNixString "${if isHidden directory then "/run/secrets" else directory}/FILE"};
+          Also remove any fileSystems.${escapeNixString (toString share.mountPoint)} from the guest.'';
       state = ''
-        * If it holds state, replace the share with a volume, here of 1 GiB. With the VM's option volumes.replicas = 2, it fails over.
+        * If it holds state, replace the share with a volume, here of 1 GiB. With the VM's option volumes.replicas = 2${
+          lib.optionalString (vm.hypervisor != "qemu") " and hypervisor = \"qemu\""
+        }, it fails over.
             ${volume}
           Before the VM first runs in the cluster, stop whatever writes to the directory, and copy it on its host:
             blixard volume import ${name} ${lib.escapeShellArg directory} --image ${image} --size 1G

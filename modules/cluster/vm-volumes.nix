@@ -20,8 +20,7 @@ in
     volumes = {
       replicas = mkOption {
         type = types.ints.between 1 2;
-        default = if followsCluster && obstacles == [ ] then cfg.volumes.replicas else 1;
-        defaultText = lib.literalMD "{option}`services.blixard.volumes.replicas`, or 1 if the VM cannot use that";
+        default = 1;
         example = 2;
         description = ''
           Number of hosts that have each instance's volumes. With 2, every write also goes to a standby host before the
@@ -29,6 +28,7 @@ in
           because it is unreachable, the VM runs with one copy and cannot fail over. The standby reserves the VM's disk
           space, memory and CPUs. Requires QEMU 10.0 or newer, and raw images with plain file names. A change can
           restart the VM.
+          {option}`services.blixard.volumes.replicas` changes the default.
         '';
       };
       syncEveryWrite = mkOption {
@@ -69,10 +69,13 @@ in
       type = types.attrs;
       internal = true;
       readOnly = true;
-      default = lib.filterAttrs (
-        name: value: value != (if name == "replicas" then 1 else options.volumes.${name}.default)
-      ) config.volumes;
-      description = "The options in `volumes` that differ from the agent's defaults, as the manifest has them.";
+      default = lib.filterAttrs (name: value: value != options.volumes.${name}.default) config.volumes;
+      description = "The options in `volumes` that differ from their defaults, as the manifest has them.";
     };
   };
+
+  # It yields even to a lib.mkDefault.
+  config.volumes.replicas = lib.mkIf (followsCluster && obstacles == [ ]) (
+    lib.mkOverride 1400 cfg.volumes.replicas
+  );
 }

@@ -43,8 +43,8 @@ let
   ) "No other QEMU guest may have the vsock CID ${toString microvm.vsock.cid}."
   ++ optional (
     microvm.mem == 2048
-  ) "QEMU hangs with exactly 2048 MiB. Also set config.microvm.mem = lib.mkForce 2050;"
-  ++ map (option: "QEMU refuses ${option}. Also set config.microvm.${option} = lib.mkForce 0;") (
+  ) "QEMU hangs with exactly 2048 MiB. In the guest, set microvm.mem = 2050;"
+  ++ map (option: "QEMU refuses ${option}. Remove microvm.${option} from the guest.") (
     filter (option: microvm.${option} or 0 != 0) [
       "hotplugMem"
       "initialBalloonMem"

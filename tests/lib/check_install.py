@@ -32,7 +32,10 @@ OWN_FLAKE = """{
   };
 }
 """
-TRACED_GUEST = '{ config, ... }: { system.stateVersion = builtins.trace "guest evaluated" "26.05"; }'
+TRACED_GUEST = """{ inputs, ... }: {
+  imports = [ inputs.blixard.nixosModules.guest ];
+  system.stateVersion = builtins.trace "guest evaluated" "26.05";
+}"""
 
 
 def shell(script: str, directory: Path) -> str:

@@ -71,7 +71,7 @@ in
       mem = 2048;
     }
     // {
-      warned = "config.microvm.mem = lib.mkForce 2050";
+      warned = "set microvm.mem = 2050";
       holds = { entry, ... }: !(entry ? volumes) && entry.hypervisor == "firecracker";
     };
   "one line switches a guest to QEMU" =

@@ -59,6 +59,7 @@ let
     inherit either;
     addCheck = checked: _: checked;
     attrsOf = within "attrsOf" ".<name>";
+    coercedTo = from: _: either from;
     enum = values: type (map toJSON values);
     ints = {
       between = least: most: type [ "${toJSON least} to ${toJSON most}" ];
