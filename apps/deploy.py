@@ -42,7 +42,7 @@ def main() -> None:
         parser.error("--skip must name hosts in site.nix, but not all")
     for host in hosts:
         prepare(host, arguments.timeout)
-    share_secret(hosts)
+    share_secret(hosts, may_create=not arguments.skip)
     known = errors_of(read_status(hosts[0]))
     unbuilt = Failure("cannot build the hosts; none was switched", "fix the error above")
     (built,) = json.loads(nix(unbuilt, "build", ".#hosts", "--json", "--no-link"))
@@ -54,7 +54,8 @@ def main() -> None:
         nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
     for host, system in systems.items():
         if not arguments.boot:
-            was_member = has_quorum(read_status(host))
+            # Its own agent may still be down from a failed deployment.
+            was_member = any(has_members(read_status(other), [host]) for other in hosts)
             switch(host, system, arguments.timeout)
             if was_member and not has_quorum(wait_for_status(host, has_quorum, arguments.timeout)):
                 raise Failure(f"{host.name}: its agent has not rejoined the cluster, and its boot default is unchanged",
@@ -78,7 +79,7 @@ def prepare(host: Host, timeout: int) -> None:
                       f"correct site.nix, or delete that file and hardware-{host.name}.nix, and run `nix run .#survey`")
 
 
-def share_secret(hosts: list[Host]) -> None:
+def share_secret(hosts: list[Host], may_create: bool) -> None:
     """Gives the cluster secret to the hosts that lack one. It never reaches the workstation's disk."""
     found = {host: host.run("read its cluster secret", f"echo; [ ! -e {SECRET} ] || base64 -w 0 {SECRET}") for host in hosts}
     # A login script may have printed something first.
@@ -87,6 +88,8 @@ def share_secret(hosts: list[Host]) -> None:
         names = ", ".join(host.name for host in owners)
         raise Failure(f"the cluster secrets of {names} are not all the same; no host was switched",
                       f"compare `sha256sum {SECRET}`, and remove that file where it is wrong")
+    if not owners and not may_create:
+        raise Failure("none of these hosts has the cluster secret, but a skipped one may", "deploy without --skip")
     secret = next(iter(owners.values()), base64.b64encode(secrets.token_hex(32).encode()).decode())
     for host in hosts:
         if host not in owners:
@@ -127,7 +130,7 @@ def confirm(host: Host, timeout: int) -> str:
         elif [ -s {RESULT} ]; then systemctl stop {UNIT}; cat {RESULT}; rm {RESULT}
         else touch {HEARTBEAT}; echo running
         fi"""
-    reached_at = time.monotonic()
+    reached_at = noted_at = time.monotonic()
     while time.monotonic() - reached_at < timeout:
         time.sleep(POLL_SECONDS)
         try:
@@ -139,6 +142,9 @@ def confirm(host: Host, timeout: int) -> str:
         if result != "running":
             return result
         reached_at = time.monotonic()
+        if reached_at - noted_at > timeout:
+            noted_at = reached_at
+            host.say(f"still switching; see {LOG} there. After Ctrl-C, it reboots into its previous system")
     raise Failure(f"{host.name}: cannot log in after the switch, so the host returns to its previous system with a reboot",
                   f"check sshKey in site.nix, and the network in facts-{host.name}.json")
 
@@ -175,16 +181,19 @@ def has_quorum(status: Table) -> bool:
     return bool((status.get("cluster") or {}).get("quorum"))
 
 
+def has_members(status: Table, hosts: list[Host]) -> bool:
+    return has_quorum(status) and {node["name"] for node in status["nodes"]} >= {host.name for host in hosts}
+
+
 def errors_of(status: Table) -> Errors:
     problems = status.get("problemDetails", [])
     return {(each["code"], json.dumps(each["subject"])) for each in problems if each["severity"] == "error"}
 
 
 def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:
-    return bool(
-        has_quorum(status)
+    return (
+        has_members(status, hosts)
         and errors_of(status) <= known
-        and {node["name"] for node in status["nodes"]} >= {host.name for host in hosts}
         and all(vm["state"] not in ("pending", "starting") for vm in status["vms"]))
 
 

@@ -39,7 +39,8 @@ class Host:
                               input=f"{{\n{script}\n}} < /dev/null\n", errors="replace", check=False)
         message = f"{self.name}: cannot {step}: {done.stderr.strip() or f'exit status {done.returncode}'}"
         if done.returncode == SSH_ERROR:
-            raise Unreachable(message, f"check that `ssh root@{self.address}` logs in with a key")
+            raise Unreachable(message, f"check that `ssh root@{self.address}` logs in with a key; "
+                                       f"to deploy without it, run `nix run .#deploy -- --skip {self.name}`")
         if done.returncode:
             raise Failure(message, f"fix that on {self.name}, and run this command again")
         return done.stdout

@@ -199,6 +199,7 @@ with subtest("no secret is replaced, a missing one is copied, and a failed switc
     beta.succeed(f"echo other > {SECRET}")
     assert "not all the same" in failure_of("nix run .#deploy")
     beta.succeed(f"grep other {SECRET}", f": > {SECRET}")
+    assert "a skipped one may" in failure_of("nix run .#deploy -- --skip alpha --skip gamma")
     alpha.succeed("echo 'echo a unit has failed; exit 4' > /run/fault", f"rm {PROFILE}")
     said = failure_of("nix run .#deploy")
     assert "alpha: the switch has failed" in said and "a unit has failed" in said and "beta: switching" not in said, said
@@ -207,7 +208,9 @@ with subtest("no secret is replaced, a missing one is copied, and a failed switc
 
 with subtest("the reboot of an interrupted deployment is cancelled, and an agent that does not return ends the deployment"):
     gamma.succeed("echo 0 > /run/blixard-deploy.result; systemd-run --collect --unit blixard-deploy tail -f /dev/null")
-    alpha.succeed("echo 'systemctl stop blixard.service blixard*.socket' > /run/fault")
+    alpha.succeed("systemctl stop blixard.service blixard*.socket", "echo true > /run/fault")
+    wait_for("another leader", lambda: status(beta)["cluster"],
+             lambda seen: seen.get("quorum") and seen.get("leader") in ("beta", "gamma"))
     said = failure_of("nix run .#deploy -- --timeout 10")
     assert "alpha: its agent has not rejoined" in said and "beta: switching" not in said, said
     gamma.fail("systemctl is-active blixard-deploy")
