@@ -68,8 +68,23 @@ optional neverStops ''
   ${vm.hypervisor} requires KVM, so with kvm = false the VM may be placed on a host where it cannot start.
   Remove the VM's option kvm.
 ''
+++
+  optional
+    (
+      !fromGuest
+      && vm.stated.hypervisor
+      && lib.any (runner: runner.hypervisor or vm.hypervisor != vm.hypervisor) vm.runners
+    )
+    ''
+      its runners are not built for ${vm.hypervisor}, and the VM's option hypervisor cannot change them.
+      Remove that option, or declare the VM with config.
+    ''
 ++ lib.optionals fromGuest (
-  optional (unseenDisks != [ ] && vm.host == null) ''
+  optional (vm.stated.hypervisor && vm.hypervisor == "qemu" && microvm.mem == 2048) ''
+    QEMU hangs with exactly 2048 MiB.
+    In the guest, set microvm.mem = 2050;
+  ''
+  ++ optional (unseenDisks != [ ] && vm.host == null) ''
     the writable disk "${lib.head unseenDisks}" is not a volume, so the VM may start on another host without its data.
     Declare it in microvm.volumes instead, or set the VM's option host.
   ''

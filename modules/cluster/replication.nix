@@ -57,8 +57,8 @@ in
     default = 1;
     example = 2;
     description = ''
-      Default of {option}`services.blixard.vms.<name>.volumes.replicas` for the VMs that have volumes on their hosts. A VM whose
-      volumes cannot be replicated keeps one copy, and gets a warning. A change can restart these VMs.
+      Default of {option}`services.blixard.vms.<name>.volumes.replicas` for the VMs that have volumes on their hosts, except
+      those that run on every host. A VM whose volumes cannot be replicated keeps one copy, and gets a warning. A change can restart these VMs.
     '';
   };
 

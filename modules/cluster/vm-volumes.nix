@@ -12,7 +12,10 @@ let
   isStated = import ../lib/is-stated.nix { inherit lib; };
   inherit (import ../lib/copy-obstacles.nix { inherit lib; } name config) ofMirror ofMove;
   followsCluster =
-    cfg.volumes.replicas > 1 && config.diskMiB > 0 && config.sharedStorage.mountPoint == null;
+    cfg.volumes.replicas > 1
+    && config.diskMiB > 0
+    && config.sharedStorage.mountPoint == null
+    && !config.placement.everywhere;
   obstacles = ofMove "Replication" ++ ofMirror "Replication";
 in
 {

@@ -34,6 +34,23 @@ in
       version = "49.0";
     };
   };
+  "a switch to QEMU with 2048 MiB" = {
+    warned = "set microvm.mem = 2050";
+    vm = {
+      hypervisor = "qemu";
+      config.microvm.mem = 2048;
+    };
+  };
+  "runners of another hypervisor" = {
+    warned = "not built for qemu";
+    vm = {
+      image = null;
+      hypervisor = "qemu";
+      vcpus = 1;
+      memoryMiB = 64;
+      runners = [ (pkgs.hello // { hypervisor = "firecracker"; }) ];
+    };
+  };
   "9p under crosvm" = warned "9p shares do not work" "crosvm" {
     shares = [ (share "9p" "/nix/store") ];
   };

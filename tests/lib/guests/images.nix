@@ -148,6 +148,12 @@ in
     addresses = [ "172.20.0.5/24" ];
   }) { replicas = 2; };
   "a server's address" = refused "or a host" (static { addresses = [ "10.0.0.1/24" ]; }) { };
+  "a VM on every host ignores the cluster's number of copies" =
+    withImage { } { placement.everywhere = true; }
+    // {
+      host.services.blixard.volumes.replicas = 2;
+      holds = { entry, ... }: !(entry ? volumes);
+    };
   "a broadcast address" = refused "broadcast" (static { addresses = [ "172.20.0.255/24" ]; }) { };
   "a gateway without an address" = refused "no static address" (static {
     gateway = [ "172.20.0.1" ];
