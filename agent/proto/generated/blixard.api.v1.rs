@@ -689,6 +689,7 @@ pub struct Explained {
     #[prost(message, optional, tag = "1")]
     pub instance: ::core::option::Option<Instance>,
     /// For each other node, why the instance does not fit there. The obstacle is empty if it fits.
+    /// Its own node is listed only if that has lost something that the instance needs.
     #[prost(message, repeated, tag = "2")]
     pub verdicts: ::prost::alloc::vec::Vec<Verdict>,
     /// Describes what happens to the instance when its node is lost, and why.

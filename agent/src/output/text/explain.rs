@@ -71,7 +71,7 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
     fold(&text, width::stdout())
 }
 
-/// Lists the other hosts, each as `eligible` or with its reasons. An older agent sends one reason and no remedy.
+/// Lists the hosts, each as `eligible` or with its reasons. An older agent sends one reason and no remedy.
 fn verdicts(explained: &proto::Explained, eligible: &str) -> String {
     let mut text = String::new();
     let mut verdicts: Vec<_> = explained.verdicts.iter().collect();

@@ -81,8 +81,9 @@ with subtest("UEFI finds the partition of a disk with large sectors, and user da
     wait_for_line("sectors-0", "will ignore the user data")
     assert "HD(1,GPT" in uefi_shell(alpha, "sectors-0", "map -r").replace("\n", "")
 
-with subtest("the plan of a reboot names what the host has lost since it started the guest"):
+with subtest("`explain` and the plan of a reboot name what the host has lost since it started the guest"):
     home = named(hosts, wait_for_state(alpha, "sectors-0", "running")["node"])
     home.succeed("rm /srv/user-data")
     wait_for("the plan", lambda: alpha.succeed(f"blixard node reboot {home.name} --dry-run 2>&1"),
              lambda plan: "has rebooted and provides file:/srv/user-data again" in plan)
+    alpha.succeed(f"blixard explain sectors | grep '^  {home.name}: .*/srv/user-data'")

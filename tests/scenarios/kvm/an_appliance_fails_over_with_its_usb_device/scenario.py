@@ -51,11 +51,13 @@ with subtest("a standby without the device has a copy, and is reported until it 
     wait_for("a standby with the device", lambda: status(alpha)["survival"], lambda survival: survival["survives"])
     assert "image.usb" in alpha.fail("blixard vm move appliance --to beta --live --yes 2>&1")
 
-with subtest("an unplugged device is reported, and returns on another port"):
+with subtest("an unplugged device is reported, and returns on another port although the agent was killed"):
     before = process(gamma, VM)
     stick.unplug()
     assert "not plugged into gamma" in wait_for_problem(alpha, "usb-device-missing")["message"]
     guest(gamma, "while [ -e /dev/ttyUSB0 ]; do sleep 1; done")
+    alpha.succeed("blixard explain appliance | grep 'gamma: has no USB device'")
+    gamma.succeed("systemctl kill --signal KILL blixard.service blixard-disk-watch.service")
     SerialAdapter(gamma, "stick-gamma", port=3)
     assert read_device(gamma) == "stick-gamma"
     wait_for_health(alpha)

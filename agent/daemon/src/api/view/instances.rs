@@ -89,8 +89,14 @@ pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto
         let own = inner.placement.as_ref().map(|placement| placement.node);
         let mut reasons =
             state.desired_spec(id).map(|spec| capacity.explain_fully(state, id, &spec)).unwrap_or_default();
-        // Skip the instance's current node, where it already consumes capacity.
-        reasons.retain(|(node, _)| Some(*node) != own);
+        // The instance already consumes capacity on its current node, which is listed only for what it has lost.
+        reasons.retain_mut(|(node, reasons)| {
+            if Some(*node) != own {
+                return true;
+            }
+            reasons.retain(|reason| matches!(reason, UnfitReason::Lacks(_)));
+            !reasons.is_empty()
+        });
         let others = reasons.iter().map(|(node, reasons)| (*node, reasons.first().cloned()));
         let verdict = |(node, obstacle): (NodeId, Option<UnfitReason>)| proto::Verdict {
             node: state.name_of(node),
