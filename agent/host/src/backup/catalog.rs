@@ -261,6 +261,11 @@ impl Catalog {
         let latest = rivals.iter().take(MAX_LISTED).map(describe);
         Err(ChoiceError::Ambiguous { location: self.location.clone(), latest: latest.collect() })
     }
+
+    /// Returns the latest backup if [`Self::choose`] has passed over it for `chosen`, because its volumes were replaced.
+    pub fn passed_over(&self, chosen: Backup<'_>, cluster: Option<ClusterId>) -> Option<Backup<'_>> {
+        self.without_other_lineages(cluster).pop().filter(|latest| latest.name != chosen.name)
+    }
 }
 
 /// Returns a timestamp that is a valid name on every file system.

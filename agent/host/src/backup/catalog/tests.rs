@@ -51,6 +51,15 @@ fn a_restore_asks_when_a_volume_has_started_empty_until_the_operator_has_chosen(
 }
 
 #[test]
+fn a_newer_backup_of_replaced_volumes_is_named() {
+    let catalog = catalog(&[backup("old", 1, "root=A data=C"), backup("new", 2, "root=B data=C")]);
+    for (replaced, expected) in [("B", Some("new")), ("A", None)] {
+        let chosen = catalog.choose(None, &[VolumeId(replaced.to_owned())].into(), None).unwrap();
+        assert_eq!(catalog.passed_over(chosen, None).map(|backup| backup.name), expected);
+    }
+}
+
+#[test]
 fn an_added_removed_or_renamed_volume_raises_no_question() {
     for (old, new) in [("data=A", "data=A logs=B"), ("data=A logs=B", "data=A"), ("data=A", "db=A")] {
         assert_eq!(latest(&[backup("old", 1, old), backup("new", 2, new)], &[]).unwrap(), "new");
