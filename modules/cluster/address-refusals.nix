@@ -1,44 +1,31 @@
-# Returns why the static addresses of a VM with `image` cannot work.
+# Returns why the static addresses of a VM with `image` cannot work. conflicts.nix compares them with those of other VMs.
 { cfg, lib }:
-name: vm:
+vm:
 let
   inherit (lib) concatMap optional;
-  inherit (import ../lib/ranges.nix { inherit lib; }) parseInterface plainAddresses split;
+  inherit (import ../lib/ranges.nix { inherit lib; }) parseInterface plainAddresses;
   inherit (import ../image/devices.nix { inherit lib; }) staticIps;
   ips = staticIps vm.image;
-  ranges = lib.concatLists (lib.attrValues cfg.rendered.networks);
   gateways = concatMap (interface: interface.gateway) vm.image.interfaces;
   isAmong = others: ip: lib.intersectLists (plainAddresses [ ip ]) (plainAddresses others) != [ ];
   isV6 = lib.hasInfix ":";
-  withoutLength = text: lib.removeSuffix (if isV6 text then "/128" else "/32") text;
-  # Each pair is reported once.
-  isReportedHere = other: own: other < name || staticIps own.image == [ ];
   gatewaysOf = concatMap (network: cfg.networks.${network}.gateway);
-  # lib.mkManifest has no host settings.
-  servers = map (server: lib.last (lib.splitString "@" server)) cfg.settings.cluster.servers or [ ];
-  reserved =
-    gateways ++ lib.optionals (vm.router != true) (gatewaysOf (lib.attrNames cfg.networks)) ++ servers;
+  reserved = gateways ++ lib.optionals (vm.router != true) (gatewaysOf (lib.attrNames cfg.networks));
 
   ofAddress =
     text:
     let
       inherit (parseInterface text) ip isSpecial;
-      owners = lib.filterAttrs (
-        other: own: isReportedHere other own && isAmong (map withoutLength own.firewall.addresses) ip
-      ) cfg.vms;
     in
-    optional (isSpecial || isAmong reserved ip) ''
-      ${text} is a network, broadcast, loopback or multicast address, or that of a gateway or a host.
+    optional (isSpecial ip || isAmong reserved ip) ''
+      ${text} is a network, broadcast, loopback or multicast address, or that of a gateway.
       Use another address. If the VM is the gateway of a network, set its option router.
     ''
-    ++ map (other: ''
-      ${ip} is also an address of the VM ${other}.
-      Give each VM its own.
-    '') (lib.attrNames owners)
-    ++ map (range: ''
-      ${ip} is in the range ${range}, from which the cluster assigns addresses.
-      Use an address outside the range.
-    '') (lib.filter (range: split [ ip ] range != null) ranges);
+    # The first address of an IPv6 subnet is that of its routers.
+    ++ map (gateway: ''
+      the gateway ${gateway} is a network, broadcast, loopback or multicast address.
+      Use the address of the router.
+    '') (lib.filter (gateway: !isV6 gateway && isSpecial gateway) gateways);
 
   ofInterface =
     {

@@ -324,6 +324,13 @@ let
         '';
       }
       {
+        assertion = microvm.hypervisor != "stratovirt" || all (share: share.proto != "9p") microvm.shares;
+        message = ''
+          ${option}: stratovirt does not support 9p shares.
+          Set ${option}.hypervisor = "qemu", or remove them from microvm.shares.
+        '';
+      }
+      {
         assertion = strayVolumes == [ ];
         message = ''
           ${option}: the volume "${(head strayVolumes).image}" has ".." in its path.

@@ -1,9 +1,10 @@
-# Warns of addresses and host ports that two VMs cannot share. assertions.nix compares their identities.
+# Reports addresses and host ports that two VMs cannot share. assertions.nix compares their identities.
 { config, lib, ... }:
 let
   inherit (lib) concatMap filter;
   cfg = config.services.blixard;
-  inherit (import ../lib/ranges.nix { inherit lib; }) plainAddresses split;
+  inherit (import ../lib/ranges.nix { inherit lib; }) plainAddresses singleAddresses split;
+  inherit (import ../lib/private-networks.nix { inherit lib; }) bridgeOf;
   ofEachVm =
     claimsOf:
     lib.concatLists (
@@ -15,49 +16,71 @@ let
       a: map (b: { inherit a b; }) (filter (b: a.name < b.name && conflict a b) claims)
     ) claims;
 
+  # The cluster identifies a VM by its declared addresses, so these are unique across all LANs.
   addresses = ofEachVm (
     name: vm:
     let
       configured = lib.optionals (vm.config != null) (
         import ../guest/common-addresses.nix { inherit lib; } 1 name vm
       );
-      ips = map (text: lib.head (lib.splitString "/" text)) configured ++ vm.firewall.addresses;
+      own = plainAddresses (map (text: lib.head (lib.splitString "/" text)) configured);
+      declared = singleAddresses vm.firewall.addresses;
       # The cluster's address takes the place of the guest's own.
       lans = lib.subtractLists (vm.addresses ++ map bridgeOf vm.network) (
         import ../lib/lans.nix { inherit lib; } vm
       );
     in
-    map (ip: { inherit ip lans; }) (lib.unique (plainAddresses ips))
+    map (ip: {
+      inherit ip lans;
+      isDeclared = lib.elem ip declared;
+    }) (lib.unique (own ++ declared))
   );
-  inherit (import ../lib/private-networks.nix { inherit lib; }) bridgeOf;
-  sameAddresses = map ({ a, b }: ''
-    services.blixard.vms: ${a.name} and ${b.name} both have the address ${a.ip}.
-    Give each its own.
-  '') (pairs (a: b: a.ip == b.ip && lib.intersectLists a.lans b.lans != [ ]) addresses);
-  inRanges = concatMap (
-    {
-      ip,
-      lans,
-      name,
-      ...
-    }:
-    map
-      (range: ''
-        services.blixard.vms.${name}: its address ${ip} is in the range ${range}, so hosts drop its packets, and the cluster may assign it to another VM.
+  # lib.mkManifest has no host settings, so there the default bridge may be any.
+  isDefault = lan: cfg.settings.vms.bridge or lan == lan;
+  isOn =
+    claim: lan:
+    lib.any (
+      own: own == lan || own == "default" && isDefault lan || lan == "default" && isDefault own
+    ) claim.lans;
+
+  ofPair =
+    { a, b }:
+    let
+      isError = a.isDeclared && b.isDeclared;
+      exception =
+        if isError then
+          ", even on different LANs: firewalls and anti-spoofing identify a VM by its address"
+        else
+          ", or name their bridges if they are on different LANs";
+    in
+    lib.optional (isError || lib.any (isOn a) b.lans) {
+      inherit isError;
+      message = ''
+        services.blixard.vms: ${a.name} and ${b.name} both have the address ${a.ip}.
+        Give each its own${exception}.
+      '';
+    };
+  ofRanges =
+    claim:
+    let
+      networks = lib.filterAttrs (lan: _: claim.isDeclared || isOn claim lan) cfg.rendered.networks;
+    in
+    map (range: {
+      isError = claim.isDeclared;
+      message = ''
+        services.blixard.vms.${claim.name}: its address ${claim.ip} is in the range ${range}, so hosts drop its packets, and the cluster may assign it to another VM.
         Use an address outside the range, or remove it from the guest to get one from the cluster.
-      '')
-      (
-        filter (range: split [ ip ] range != null) (
-          concatMap (lan: cfg.rendered.networks.${lan} or [ ]) lans
-        )
-      )
-  ) addresses;
+      '';
+    }) (filter (range: split [ claim.ip ] range != null) (lib.concatLists (lib.attrValues networks)));
+  ofAddresses = lib.partition (conflict: conflict.isError) (
+    concatMap ofPair (pairs (a: b: a.ip == b.ip) addresses) ++ concatMap ofRanges addresses
+  );
 
   ports = ofEachVm (
     _: vm:
     map (forward: {
       inherit (forward.host) address port;
-      inherit (vm) host;
+      inherit (vm) host requires;
       protocol = forward.proto;
     }) (filter (forward: forward.from == "host") vm.evaluated.config.microvm.forwardPorts or [ ])
     ++ map (
@@ -66,6 +89,7 @@ let
       // {
         address = "";
         host = null;
+        requires = { };
       }
     ) (filter (published: published.address == null) vm.service.publish)
   );
@@ -79,6 +103,7 @@ let
     && a.protocol == b.protocol
     && overlaps [ "" "0.0.0.0" ] a.address b.address
     && overlaps [ null ] a.host b.host
+    && lib.intersectAttrs a.requires b.requires == lib.intersectAttrs b.requires a.requires
     && !avoids a b
     && !avoids b a;
   samePorts = map ({ a, b }: ''
@@ -87,7 +112,11 @@ let
   '') (pairs sharePort ports);
 in
 {
-  config.warnings = lib.mkIf (cfg.enable or true && cfg.vms != null) (
-    sameAddresses ++ inRanges ++ samePorts
-  );
+  config = lib.mkIf (cfg.enable or true && cfg.vms != null) {
+    assertions = map (conflict: {
+      assertion = false;
+      inherit (conflict) message;
+    }) ofAddresses.right;
+    warnings = map (conflict: conflict.message) ofAddresses.wrong ++ samePorts;
+  };
 }

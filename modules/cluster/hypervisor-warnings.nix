@@ -22,25 +22,36 @@ let
     drive: !(drive.is_read_only or false) && drive.cache_type or null != "Writeback"
   ) (microvm.firecracker.extraConfig.drives or [ ]);
   disks = lib.length microvm.volumes + lib.count lib.id [ microvm.storeOnDisk ];
-  extraArgs = map toString microvm.${vm.hypervisor}.extraArgs or [ ];
   isDiskOption =
     argument: builtins.match "--?(drive|blockdev|hd[a-d]|disk|rwdisk|block|pmem)" argument != null;
   isReadOnly =
     value:
     builtins.match "(.*,)?(read-?only=(on|true)|ro(=true)?|media=cdrom|snapshot=on|discard_writes=on)(,.*)?" value
     != null;
-  ownDrives =
-    lib.optionals (vm.hypervisor == "firecracker")
-      microvm.firecracker.extraConfig.drives or [ ];
+  drivesOf =
+    hypervisor:
+    lib.optionals (hypervisor == "firecracker") microvm.firecracker.extraConfig.drives or [ ];
+  ownDrives = drivesOf vm.hypervisor;
   images = map (volume: volume.image) microvm.volumes;
   pathsOf = map (drive: toString drive.path_on_host or "");
-  unseenDisks =
+  # The writable disks that only the settings of this hypervisor name.
+  extraDisksOf =
+    hypervisor:
+    let
+      extraArgs = map toString microvm.${hypervisor}.extraArgs or [ ];
+    in
     lib.concatLists (
       lib.zipListsWith (
         option: value: optional (isDiskOption option && !isReadOnly value) value
       ) extraArgs (lib.drop 1 extraArgs)
     )
-    ++ lib.subtractLists images (pathsOf (filter (drive: !drive.is_read_only or false) ownDrives));
+    ++ lib.subtractLists images (
+      pathsOf (filter (drive: !drive.is_read_only or false) (drivesOf hypervisor))
+    );
+  unseenDisks = extraDisksOf vm.hypervisor;
+  overridden = lib.optionals vm.stated.hypervisor (
+    lib.remove vm.hypervisor (import ../lib/hypervisors.nix)
+  );
   droppedDisks = lib.optionals (ownDrives != [ ]) (lib.subtractLists (pathsOf ownDrives) images);
   cloudHypervisor = lib.getVersion microvm.cloud-hypervisor.package;
   cutOff = "so every stop, update and drain forcibly powers the VM off, and unsynced writes and saved files are lost";
@@ -88,6 +99,13 @@ optional neverStops ''
     the writable disk "${lib.head unseenDisks}" is not a volume, so the VM may start on another host without its data.
     Declare it in microvm.volumes instead, or set the VM's option host.
   ''
+  ++ lib.concatMap (
+    other:
+    map (disk: ''
+      the guest loses its disk "${disk}", because ${vm.hypervisor} ignores microvm.${other}.
+      Declare it in microvm.volumes instead, or remove the VM's option hypervisor.
+    '') (extraDisksOf other)
+  ) overridden
   ++ optional (droppedDisks != [ ]) ''
     microvm.firecracker.extraConfig.drives replaces all drives, and lacks ${lib.concatStringsSep ", " droppedDisks}. Credentials, saved files and the login key are disks too.
     Remove that list. Blixard sets cache_type = "Writeback" itself.

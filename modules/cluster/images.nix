@@ -225,7 +225,7 @@ in
         map (text: {
           assertion = false;
           message = "services.blixard.vms.${name}: ${text}";
-        }) (refusals vm ++ addressRefusals name vm ++ usbRefusals name vm)
+        }) (refusals vm ++ addressRefusals vm ++ usbRefusals name vm)
       ) vms
     )
   );

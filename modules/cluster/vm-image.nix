@@ -79,7 +79,7 @@ let
       ];
       description = ''
         Serial numbers of which the device must have one, such as those of the sticks in the primary and the standby. If empty,
-        any device with the id will do.
+        any device with the id matches.
       '';
     };
   };

@@ -267,8 +267,12 @@ let
 
   ofNotification =
     vm:
+    let
+      # A runner that is only a store path has no attributes.
+      mayNotify = !vm.stated.hypervisor || vm.hypervisor == "cloud-hypervisor";
+    in
     optional
-      (vm.stated.notifies && vm.notifies && !((lib.head vm.runners).supportsNotifySocket or true))
+      (vm.stated.notifies && vm.notifies && !((lib.head vm.runners).supportsNotifySocket or mayNotify))
       ''
         notifies is set, but this ${vm.hypervisor} runner sends no boot notification, so the VM is killed at its start timeout unless it passes a health check.
         Remove notifies, and set the VM's option ready. Only cloud-hypervisor with microvm.vsock.cid sends the notification.

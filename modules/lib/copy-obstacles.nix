@@ -81,7 +81,9 @@ in
     optional (vm.hypervisor != "qemu") ''
       ${setting} requires QEMU, because ${vm.hypervisor} cannot mirror a disk.
       ${switch}
-      To keep ${vm.hypervisor}, use backups and volumes.moveOnDrain = true instead, or shared storage.
+      To keep ${vm.hypervisor}, use backups${
+        lib.optionalString (!vm.volumes.moveOnDrain) " and volumes.moveOnDrain = true"
+      } instead, or shared storage.
     ''
     ++ optional (vm.config != null && vm.hypervisor == "qemu" && lib.versionOlder qemu minimumQemu) ''
       ${setting} requires QEMU ${minimumQemu} or newer, but the VM has QEMU ${qemu}.

@@ -133,8 +133,12 @@ in
       {
         inherit ip;
         isSpecial =
-          lib.elem own.first (special own)
-          || isV4 own.first && (lib.head own.first == 127 || lib.head own.first >= 224);
+          other:
+          let
+            address = parse other;
+          in
+          lib.elem address (special own)
+          || isV4 address && (lib.head address == 127 || lib.head address >= 224);
         isOnLink =
           other:
           contains {
@@ -145,6 +149,14 @@ in
 
   # Returns the addresses among values of networkd's Gateway=.
   plainAddresses = servers: map format (lib.remove null (map parseServer servers));
+
+  # Returns the addresses among these addresses and prefixes, including each prefix that has only one.
+  singleAddresses =
+    prefixes:
+    let
+      withoutLength = text: lib.removeSuffix (if lib.hasInfix ":" text then "/128" else "/32") text;
+    in
+    map format (lib.remove null (map (text: parse (withoutLength text)) prefixes));
 
   # Splits a range such as "10.0.0.1-10.0.0.9/24" around the servers that it contains. Returns null if it contains none, or is
   # malformed, which the agent reports; otherwise those `servers` and the remaining `parts`, each with its `text` and `size`.

@@ -50,6 +50,14 @@ in
     warned = "other and web both have the address 10.0.0.50";
   };
   "one address on two LANs" = twice (number: static "10.0.0.100/24" "br${number}" number);
+  "one address on the default bridge and on its name" =
+    lib.recursiveUpdate
+      (twice (number: static "10.0.0.50/24" (if number == "1" then null else "br0") number))
+      {
+        host.services.blixard.settings.vms.bridge = "br0";
+        host.networking.bridges.br0 = { };
+        warned = "both have the address";
+      };
   "an address in a range" = {
     vm.config = static "10.0.0.100/24" null "1";
     warned = "is in the range";
@@ -59,6 +67,10 @@ in
   };
   "one host port on two hosts" = lib.recursiveUpdate forwarding {
     vm.placement.antiAffinity = [ "other" ];
+  };
+  "one host port in two zones" = lib.recursiveUpdate forwarding {
+    vm.requires.zone = "a";
+    host.services.blixard.vms.other.requires.zone = "b";
   };
   "one CID under QEMU" = withCid "qemu" // {
     refused = "vsock CID";

@@ -41,6 +41,35 @@ in
       config.microvm.mem = 2048;
     };
   };
+  "a switch to QEMU with a disk in other arguments" = {
+    warned = "loses its disk \"path=b.img\"";
+    vm = {
+      hypervisor = "qemu";
+      config.microvm.cloud-hypervisor.extraArgs = [
+        "--disk"
+        "path=b.img"
+      ];
+    };
+  };
+  "a notification from a store path" = {
+    warned = "sends no boot notification";
+    vm = {
+      image = null;
+      hypervisor = "firecracker";
+      notifies = true;
+      system = "x86_64-linux";
+      vcpus = 1;
+      memoryMiB = 64;
+      runners = [ "${pkgs.hello}" ];
+    };
+  };
+  "9p under stratovirt" = {
+    refused = "does not support 9p";
+    vm.config.microvm = {
+      hypervisor = "stratovirt";
+      shares = [ (share "9p" "/nix/store") ];
+    };
+  };
   "runners of another hypervisor" = {
     warned = "not built for qemu";
     vm = {

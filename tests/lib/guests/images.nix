@@ -147,7 +147,7 @@ in
   "replicas with one static address" = refused "cannot all have the address" (static {
     addresses = [ "172.20.0.5/24" ];
   }) { replicas = 2; };
-  "a server's address" = refused "or a host" (static { addresses = [ "10.0.0.1/24" ]; }) { };
+  "a server's address" = refused "belongs to a host" (static { addresses = [ "10.0.0.1/24" ]; }) { };
   "a VM on every host ignores the cluster's number of copies" =
     withImage { } { placement.everywhere = true; }
     // {
@@ -155,6 +155,10 @@ in
       holds = { entry, ... }: !(entry ? volumes);
     };
   "a broadcast address" = refused "broadcast" (static { addresses = [ "172.20.0.255/24" ]; }) { };
+  "a broadcast address as the gateway" = refused "the gateway 172.20.0.255" (static {
+    addresses = [ "172.20.0.5/24" ];
+    gateway = [ "172.20.0.255" ];
+  }) { };
   "a gateway without an address" = refused "no static address" (static {
     gateway = [ "172.20.0.1" ];
   }) { };
@@ -164,7 +168,7 @@ in
       host.services.blixard.networks.br-lab.addresses = [ "172.20.0.2-172.20.0.9/24" ];
     };
   "two VMs with one static address" =
-    refused "also an address of the VM" (static { addresses = [ "fd07::5/64" ]; }) { }
+    refused "both have the address" (static { addresses = [ "fd07::5/64" ]; }) { }
     // beside (static { addresses = [ "FD07:0::5/64" ]; }) { };
   "a USB device is a need, and its hosts grant it" =
     withImage {
