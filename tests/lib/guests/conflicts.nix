@@ -55,7 +55,7 @@ in
       (twice (number: static "10.0.0.50/24" (if number == "1" then null else "br0") number))
       {
         host.services.blixard.settings.vms.bridge = "br0";
-        host.networking.bridges.br0 = { };
+        host.networking.bridges.br0.interfaces = [ ];
         warned = "both have the address";
       };
   "an address in a range" = {
