@@ -73,7 +73,17 @@ in
     ++ map (
       bridge:
       "${name} has no bridge ${bridge}, so the VMs that name it cannot run there. Create it in host.nix, or give their interfaces type = \"tap\" without a bridge, and set bridge = true in site.nix."
-    ) missingBridges;
+    ) missingBridges
+    ++
+      map (key: "hosts.${name}.${key} in site.nix has no effect. A host has only address and modules.")
+        (
+          lib.attrNames (
+            removeAttrs site.hosts.${name} [
+              "address"
+              "modules"
+            ]
+          )
+        );
 
   boot.loader = lib.mapAttrsRecursive (_: lib.mkDefault) (lib.defaultTo { } facts.bootLoader);
   system.stateVersion = lib.mkDefault facts.stateVersion;

@@ -8,6 +8,7 @@
     ./host/backups.nix
     ./host/bridges.nix
     ./host/cluster-options.nix
+    ./host/conflicts.nix
     ./cluster/conflicts.nix
     ./host/directory-shares.nix
     ./host/disabled.nix

@@ -72,8 +72,19 @@ let
         Use an address outside the range, or remove it from the guest to get one from the cluster.
       '';
     }) (filter (range: split [ claim.ip ] range != null) (lib.concatLists (lib.attrValues networks)));
+  floating = filter (published: published.address != null) (ofEachVm (_: vm: vm.service.publish));
+  ofFloating =
+    claim:
+    map (published: {
+      isError = claim.isDeclared;
+      message = ''
+        services.blixard.vms.${claim.name}: its address ${claim.ip} is a floating address of ${published.name}.
+        Change one of them.
+      '';
+    }) (lib.take 1 (filter (published: published.address == claim.ip) floating));
   ofAddresses = lib.partition (conflict: conflict.isError) (
-    concatMap ofPair (pairs (a: b: a.ip == b.ip) addresses) ++ concatMap ofRanges addresses
+    concatMap ofPair (pairs (a: b: a.ip == b.ip) addresses)
+    ++ concatMap (claim: ofRanges claim ++ ofFloating claim) addresses
   );
 
   ports = ofEachVm (
@@ -112,6 +123,21 @@ let
   '') (pairs sharePort ports);
 in
 {
+  options.services.blixard.rendered.claims = lib.mkOption {
+    type = lib.types.raw;
+    internal = true;
+    readOnly = true;
+    default =
+      if cfg.vms == null then
+        cfg.manifestFile.claims or { }
+      else
+        lib.mapAttrs (_: map (claim: removeAttrs claim [ "vm" ])) {
+          inherit addresses;
+          forwardedPorts = filter (claim: !claim ? guestPort) ports;
+        };
+    description = "The VMs' static addresses and forwarded ports, which each host compares with its own.";
+  };
+
   config = lib.mkIf (cfg.enable or true && cfg.vms != null) {
     assertions = map (conflict: {
       assertion = false;

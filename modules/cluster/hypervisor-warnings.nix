@@ -24,6 +24,16 @@ let
   disks = lib.length microvm.volumes + lib.count lib.id [ microvm.storeOnDisk ];
   isDiskOption =
     argument: builtins.match "--?(drive|blockdev|hd[a-d]|disk|rwdisk|block|pmem)" argument != null;
+  # An option may have several values, or one after an equals sign.
+  disksIn =
+    arguments:
+    let
+      words = lib.concatMap (word: lib.defaultTo [ word ] (builtins.match "(--[a-z]+)=(.*)" word)) (
+        map toString arguments
+      );
+      optionAt = index: lib.findFirst (hasPrefix "-") "" (lib.reverseList (lib.take index words));
+    in
+    lib.ifilter0 (index: word: !hasPrefix "-" word && isDiskOption (optionAt index)) words;
   isReadOnly =
     value:
     builtins.match "(.*,)?(read-?only=(on|true)|ro(=true)?|media=cdrom|snapshot=on|discard_writes=on)(,.*)?" value
@@ -37,14 +47,7 @@ let
   # The writable disks that only the settings of this hypervisor name.
   extraDisksOf =
     hypervisor:
-    let
-      extraArgs = map toString microvm.${hypervisor}.extraArgs or [ ];
-    in
-    lib.concatLists (
-      lib.zipListsWith (
-        option: value: optional (isDiskOption option && !isReadOnly value) value
-      ) extraArgs (lib.drop 1 extraArgs)
-    )
+    filter (disk: !isReadOnly disk) (disksIn microvm.${hypervisor}.extraArgs or [ ])
     ++ lib.subtractLists images (
       pathsOf (filter (drive: !drive.is_read_only or false) (drivesOf hypervisor))
     );

@@ -44,20 +44,6 @@ let
       config.systemd.network.netdevs or { }
     );
 
-  inherit (import ../lib/ranges.nix { inherit lib; }) plainAddresses singleAddresses;
-  hostAddresses = plainAddresses (
-    map (server: last (splitString "@" server)) settings.cluster.servers
-    ++ lib.remove null [ settings.node.address ]
-  );
-  takenAddresses = lib.concatLists (
-    lib.mapAttrsToList (
-      vm: firewall:
-      map (ip: "${ip} of the VM ${vm}") (
-        lib.intersectLists hostAddresses (singleAddresses firewall.addresses)
-      )
-    ) cfg.rendered.firewalls.firewalls or { }
-  );
-
   usesZfs = config.boot.zfs.enabled or false;
   limitsZfs = lib.any (lib.hasInfix "zfs_arc_max") (
     (config.boot.kernelParams or [ ]) ++ [ (config.boot.extraModprobeConfig or "") ]
@@ -157,13 +143,6 @@ in
         message = ''
           services.blixard on ${config.networking.hostName}: the host "${settings.node.name}" is first in cluster.servers and bootstraps the cluster, so it cannot be a worker.
           Set services.blixard.settings.node.role to "auto", or put another host first in services.blixard.settings.cluster.servers on every host.
-        '';
-      }
-      {
-        assertion = takenAddresses == [ ];
-        message = ''
-          services.blixard on ${config.networking.hostName}: the address ${head takenAddresses} belongs to a host.
-          Give the VM another one, in image.interfaces or firewall.addresses.
         '';
       }
       {

@@ -19,6 +19,8 @@ let
         !lib.elem (microvm.${vm.hypervisor}.${option} or [ ]) [
           [ ]
           { }
+          # guests.nix adds this for crosvm.
+          [ "--disable-sandbox" ]
         ]
       )
       [

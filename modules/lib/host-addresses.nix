@@ -13,6 +13,9 @@ map (server: lib.last (lib.splitString "@" server)) settings.cluster.servers
 ++ lib.concatMap (
   interface: map (own: "${own.address}/${toString own.prefixLength}") interface.ipv4.addresses
 ) (lib.attrValues networking.interfaces)
-++ lib.concatMap (network: network.address ++ network.gateway) (
-  lib.attrValues config.systemd.network.networks
-)
+++ lib.concatMap (
+  network:
+  network.address
+  ++ network.gateway
+  ++ lib.flatten (lib.catAttrs "Address" network.addresses ++ lib.catAttrs "Gateway" network.routes)
+) (lib.attrValues config.systemd.network.networks)

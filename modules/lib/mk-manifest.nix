@@ -54,6 +54,7 @@ if failed == [ ] then
       inherit (config) warnings;
       inherit (config.services.blixard.rendered)
         bridgedVms
+        claims
         firewalls
         needs
         privateNetworks

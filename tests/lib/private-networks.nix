@@ -112,6 +112,7 @@ let
           "ip_forward is off"
           "overlaps 10.0.1.1:7420"
           "overlaps 10.80.0.1,"
+          "overlaps 10.81.0.2/16"
           "services.dnsmasq"
         ]
         (nixos {
@@ -120,6 +121,8 @@ let
           networking.nftables.enable = true;
           networking.nftables.flushRuleset = true;
           networking.defaultGateway = "10.80.0.1";
+          services.blixard.networks.inner.private.subnet = "10.81.1.0/24";
+          systemd.network.networks.lan.addresses = [ { Address = "10.81.0.2/16"; } ];
           services.dnsmasq.enable = true;
           boot.kernel.sysctl."net.ipv4.ip_forward" = 0;
         });

@@ -27,15 +27,16 @@ let
       address = [ address ];
     };
   };
-  forwarding = twice (number: {
+  forward = port: number: {
     microvm.interfaces = [ (interface number // { type = "user"; }) ];
     microvm.forwardPorts = [
       {
-        host.port = 8080;
+        host = { inherit port; };
         guest.port = 80;
       }
     ];
-  });
+  };
+  forwarding = twice (forward 8080);
   withCid =
     hypervisor:
     twice (_: {
@@ -61,6 +62,29 @@ in
   "an address in a range" = {
     vm.config = static "10.0.0.100/24" null "1";
     warned = "is in the range";
+  };
+  "a server's address" = {
+    vm.config = static "10.0.0.1/24" null "1";
+    warned = "belongs to a host";
+  };
+  "a floating address" = {
+    vm.config = static "10.0.0.50/24" null "1";
+    host.services.blixard.vms.other = {
+      config.system.stateVersion = "26.05";
+      config.microvm.interfaces = [ (interface "2" // { type = "tap"; }) ];
+      ready = "tcp://:80";
+      service.publish = [
+        {
+          address = "10.0.0.50";
+          port = 80;
+        }
+      ];
+    };
+    warned = "is a floating address of other";
+  };
+  "the relay's port" = {
+    vm.config = forward 7424 "1";
+    warned = "forwards port 7424";
   };
   "one host port" = forwarding // {
     warned = "both use port 8080/tcp";

@@ -46,7 +46,7 @@ in
     vm = {
       hypervisor = "qemu";
       config.microvm.cloud-hypervisor.extraArgs = [
-        "--disk"
+        "--disk=path=a.img,readonly=on"
         "path=b.img"
       ];
     };
