@@ -110,7 +110,8 @@ pub enum JobError {
     #[error("the snapshot is on {host}, which has not deleted it: {message}")]
     NotDeleted { host: String, message: String },
     #[error(
-        "the VM declares no source for {image}\nhint: set image.source for the VM, or select another disk with --image"
+        "the VM declares no source for {image}\nhint: set image.source, or the source in image.extraDisks, or \
+         select another disk with --image"
     )]
     NoSource { image: String },
     #[error("this host does not have the runner of {0}\nhint: start the VM, and run the command again with --restart")]
@@ -123,6 +124,11 @@ pub enum JobError {
     Peer { host: String, message: String },
     #[error("{0} did not restart in time, so its volumes are unchanged\nhint: run `blixard explain {0}`")]
     NotRestarted(InstanceId),
+    #[error(
+        "{0} could not start again, so its volumes are unchanged\nhint: see `blixard explain {0}`; to replace them anyway, \
+         stop the VM first"
+    )]
+    WouldStayDown(InstanceId),
     #[error(
         "the new volumes were not put in place, so {0} keeps its own\nhint: see `journalctl -u blixard` on its host"
     )]

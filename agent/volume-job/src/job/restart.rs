@@ -65,6 +65,7 @@ impl Job {
             let timeout = match error.refusal_code() {
                 Some("replica-warming-up") => RESTART_TIMEOUT,
                 Some("below-min-available") => READY_TIMEOUT,
+                Some("would-stay-down") => return Err(JobError::WouldStayDown(self.instance.clone())),
                 _ => Duration::ZERO,
             };
             if began.elapsed() >= timeout || !self.is_staged()? {

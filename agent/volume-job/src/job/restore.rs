@@ -31,14 +31,14 @@ impl Job {
     pub(super) fn plan_restore(&self, Target { store, operation }: Target<'_>) -> Result<Outcome, JobError> {
         self.checked_role()?;
         let catalog = store.catalog(&self.progress)?;
-        let chosen = operation.choose(&catalog, self.name())?;
-        let newer = catalog.passed_over(chosen, operation.cluster).filter(|_| self.name().is_none());
+        // With `--as`, the job's instance is not the one whose history is remembered.
+        let source = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
+        let target = Target { store, operation: Operation { instance: &source, ..operation } };
+        let chosen = target.operation.choose(&catalog, self.name())?;
+        let newer = catalog.passed_over(chosen, target.operation.cluster).filter(|_| self.name().is_none());
         let warnings = Vec::from_iter(newer.map(|Backup { name, .. }| {
             format!("{name} is newer, but has a volume that was replaced since; select it with --at")
         }));
-        // With `--as`, the job's instance is not the one whose damage is remembered.
-        let source = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
-        let target = Target { store, operation: Operation { instance: &source, ..operation } };
         let verdicts = catalog.get(chosen.name).map(|entry| target.operation.known_verdict(&*target.store, entry));
         Ok(Outcome { warnings, backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
     }

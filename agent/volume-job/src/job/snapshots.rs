@@ -56,7 +56,9 @@ impl Job {
 
     pub(super) fn plan_rollback(&self) -> Result<Outcome, JobError> {
         let (source, warnings) = self.rollback_source()?;
-        Ok(Outcome { warnings, ..self.plan_restore(source)? })
+        let mut planned = self.plan_restore(source)?;
+        planned.warnings.extend(warnings);
+        Ok(planned)
     }
 
     /// Returns the snapshots of all hosts, and warnings if a later one may exist. Fails if the one that the job names,

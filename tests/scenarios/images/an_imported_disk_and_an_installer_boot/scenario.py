@@ -87,3 +87,12 @@ with subtest("`explain` and the plan of a reboot name what the host has lost sin
     wait_for("the plan", lambda: alpha.succeed(f"blixard node reboot {home.name} --dry-run 2>&1"),
              lambda plan: "has rebooted and provides file:/srv/user-data again" in plan)
     alpha.succeed(f"blixard explain sectors | grep '^  {home.name}: .*/srv/user-data'")
+    assert "stop the VM first" in alpha.fail("blixard volume reseed sectors --restart --yes 2>&1")
+
+with subtest("after an undone reseed, the plan of a rollback names the snapshot that it passes over"):
+    home.succeed("blixard vm stop sectors --force", "blixard volume snapshot sectors before",
+                 "blixard volume reseed sectors --yes", "blixard volume snapshot sectors after")
+    home.wait_until_succeeds("blixard volume ls | grep sectors-0.given-up-1")
+    home.succeed(f"blixard volume restore-copy sectors-0.given-up-1 --on {home.name} --yes")
+    plan = home.succeed("blixard volume rollback sectors --dry-run 2>&1")
+    assert "from snapshot before" in plan and "after is newer" in plan, plan

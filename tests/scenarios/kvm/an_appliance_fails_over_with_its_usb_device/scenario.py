@@ -47,6 +47,7 @@ with subtest("the guest reads from the device, and has two queues in the host's 
 with subtest("a standby without the device has a copy, and is reported until it gets one"):
     assert wait_until_in_sync(machines, VM) == (gamma, beta)
     assert "beta: has no USB device" in wait_for_problem(alpha, "standby-unavailable")["message"]
+    assert "once beta provides usb:" in alpha.succeed("blixard explain appliance --json")
     SerialAdapter(beta, "stick-beta", port=2)
     wait_for("a standby with the device", lambda: status(alpha)["survival"], lambda survival: survival["survives"])
     assert "image.usb" in alpha.fail("blixard vm move appliance --to beta --live --yes 2>&1")

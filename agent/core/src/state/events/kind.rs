@@ -421,10 +421,10 @@ impl RolloutEvent {
     fn reason(&self) -> &str {
         match self {
             Self::Started => "updating the replicas one after another",
-            Self::Completed => "all replicas run the new declaration",
+            Self::Completed => "all replicas run the new declaration, except any that no host can run with it",
             Self::RollingBack { why } if why.is_empty() => "rollback requested by a user",
             Self::Halted { why } | Self::RollingBack { why } => why,
-            Self::RolledBack => "all replicas run the previous declaration",
+            Self::RolledBack => "all replicas run the previous declaration, except any that no host can run with it",
         }
     }
 }

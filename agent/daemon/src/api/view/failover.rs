@@ -3,7 +3,7 @@
 use blixard_core::lease::failover_wait;
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
-use blixard_core::types::{Failover, InstanceId, Need};
+use blixard_core::types::{Failover, InstanceId, Need, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{LeaseState, copy_date};
@@ -113,7 +113,10 @@ pub fn explained(state: &State, id: &InstanceId, placement: Option<&Placement>, 
     };
     let host = state.name_of(standby.node);
     match standby.complete_at {
-        _ if standby.copy.is_current() => format!("{mode}. It then starts on its standby {host}, with its volumes"),
+        _ if standby.copy.is_current() => {
+            let condition = unmet_needs(state, id, standby.node).map(|needs| format!(", once {host} provides {needs}"));
+            format!("{mode}. It then starts on its standby {host}, with its volumes{}", condition.unwrap_or_default())
+        }
         None => format!("{mode}. Until its copy on {host} is in sync, it waits for its host instead"),
         Some(at) => format!(
             "{mode}. Until its copy on {host} is in sync, it waits for its host instead, unless an operator accepts \
@@ -122,6 +125,14 @@ pub fn explained(state: &State, id: &InstanceId, placement: Option<&Placement>, 
             accept_command(id, at)
         ),
     }
+}
+
+/// Names what a running instance needs to start again, and `node` lacks.
+pub fn unmet_needs(state: &State, id: &InstanceId, node: NodeId) -> Option<String> {
+    let provided = &state.nodes().get(&node)?.info.as_ref()?.capabilities;
+    let needs = &state.running_placement(id)?.constraints.needs;
+    let unmet: Vec<_> = needs.iter().filter(|need| !provided.contains(*need)).map(ToString::to_string).collect();
+    (!unmet.is_empty()).then(|| unmet.join(", "))
 }
 
 fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {

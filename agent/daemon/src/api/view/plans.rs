@@ -15,6 +15,7 @@ use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep, down_vms, unknown_line};
 use tonic::Status;
 
+use super::failover::unmet_needs;
 use super::maintenance::shortfall_text;
 use super::unknowns::Unknowns;
 use super::{floating, forecast};
@@ -166,15 +167,6 @@ struct Planner<'a> {
     unknowns: Unknowns,
 }
 
-/// Names what a host has lost since it started an instance, and needs to start it again.
-fn unmet_needs(state: &State, id: &InstanceId, node: NodeId) -> String {
-    let info = state.nodes().get(&node).and_then(|node| node.info.as_ref());
-    let Some((placement, info)) = state.running_placement(id).zip(info) else { return String::new() };
-    let unmet = placement.constraints.needs.iter().filter(|need| !info.capabilities.contains(*need));
-    let unmet: Vec<_> = unmet.map(ToString::to_string).collect();
-    if unmet.is_empty() { String::new() } else { format!(" and provides {} again", unmet.join(", ")) }
-}
-
 impl Planner<'_> {
     fn drain(&mut self, node: NodeId, availability: Availability) {
         let state = self.state;
@@ -315,7 +307,8 @@ impl Planner<'_> {
         for departure in departures {
             let Departure { instance: id, from, outcome, .. } = &departure;
             self.explain_departure(&departure);
-            let until = format!("{until}{}", unmet_needs(self.state, id, *from));
+            let until = unmet_needs(self.state, id, *from)
+                .map_or_else(|| until.to_owned(), |needs| format!("{until} and provides {needs} again"));
             let Some(mut why) = self.describe(&departure, &until) else { continue };
             if let Some(by) = &departure.preempted_by {
                 why = format!("preempted by {by}; {why}");
