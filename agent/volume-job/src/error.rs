@@ -64,6 +64,11 @@ impl CallError {
 pub enum JobError {
     #[error("the job was killed, and what it left has been cleaned up\nhint: run the command again")]
     Killed,
+    #[error(
+        "the job was killed after it had replaced the volumes of {0}; the previous ones were set aside\nhint: check with \
+         `blixard explain {0}` that it has started"
+    )]
+    KilledAfterReplacement(InstanceId),
     #[error("this host's agent does not know the operation or its target\nhint: check its version and configuration")]
     Unsupported,
     #[error(

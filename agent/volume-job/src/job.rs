@@ -164,7 +164,15 @@ impl Job {
         ) {
             invalidate_copy(&self.config, &self.instance)?;
         }
+        self.conclude_killed()
+    }
+
+    /// Releases a copy that a killed job has restored, and returns the error that says how far the job has come.
+    fn conclude_killed(&self) -> Result<Outcome, JobError> {
         self.release_restored_copy()?;
+        if self.volumes.has_taken_effect(&self.instance, self.recorder.record().staged_id) {
+            return Err(JobError::KilledAfterReplacement(self.instance.clone()));
+        }
         Err(JobError::Killed)
     }
 }

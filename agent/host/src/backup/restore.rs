@@ -4,6 +4,7 @@
 //! replace them, while the instance is stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use rustix::fs::FlockOperation;
@@ -14,10 +15,11 @@ use super::guest::RunState;
 use super::operation::Operation;
 use super::targets::Store;
 use crate::account::AccountIds;
+use crate::files::FileIdentity;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
 use crate::run_dir::RunDir;
 use crate::runner::Runner;
-use crate::volumes::copy::{disable_copy_on_write, verify_copy};
+use crate::volumes::copy::{FileDisk, copy, disable_copy_on_write, verify_copy};
 use crate::volumes::note::{Note, VolumeId};
 use crate::volumes::progress::Step;
 use crate::volumes::staging::{Replaced, Staged};
@@ -184,10 +186,18 @@ impl Operation<'_> {
             Role::Own => self.volumes.replaced_images(self.instance, name)?,
             Role::Moved | Role::Copy => self.volumes.images(name)?.unwrap_or_default(),
         };
-        if images.is_empty() { Err(OperationError::NoVolumes(source)) } else { Ok(images) }
+        if images.is_empty() {
+            return Err(OperationError::NoVolumes(source));
+        }
+        // Earlier releases do not record which images are only links to the current ones.
+        let current = self.volumes.path(&self.instance.to_string());
+        let mut changing = images.clone();
+        changing.retain(|image| FileIdentity::of(&source.join(image)) != FileIdentity::of(&current.join(image)));
+        Ok(if role == Role::Own && !changing.is_empty() { changing } else { images })
     }
 
-    /// Links these images of the set-aside directory `name` into the instance's staging directory, which copies no data.
+    /// Links these images of the set-aside directory `name` into the instance's staging directory. One that another
+    /// such directory preserves is copied instead, so that the guest does not change it there.
     ///
     /// # Errors
     /// The directory does not exist or has no images, or a link fails. The directory is unchanged.
@@ -199,6 +209,13 @@ impl Operation<'_> {
         staged.link_from(&source)?;
         for image in self.volumes.images(name)?.unwrap_or_default().difference(&images) {
             std::fs::remove_file(staged.path().join(image)).map_err(OperationError::writing(staged.path()))?;
+        }
+        for image in &images {
+            if !staged.path().join(image).is_symlink()
+                && self.volumes.is_preserved_elsewhere(self.instance, name, image)
+            {
+                self.replace_link_with_copy(&staged, image)?;
+            }
         }
         // A volume that was renamed since is restored under its new name, unless the copy has another file of that name.
         let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
@@ -229,6 +246,21 @@ impl Operation<'_> {
             warnings.push(format!("{name} may lack some of its last writes; check the guest's file systems and data"));
         }
         Ok(StagedRestore { staged, warnings })
+    }
+
+    fn replace_link_with_copy(&self, staged: &Staged, image: &str) -> Result<(), OperationError> {
+        let path = staged.path().join(image);
+        let source = std::fs::File::open(&path).map_err(OperationError::reading(&path))?;
+        let metadata = source.metadata().map_err(OperationError::reading(&path))?;
+        let mut disk = FileDisk::whole(&source).map_err(OperationError::reading(&path))?;
+        ensure_free(staged.path(), (metadata.blocks() * 512).saturating_add(HOST_RESERVE_BYTES))?;
+        std::fs::remove_file(&path).map_err(OperationError::writing(staged.path()))?;
+        let target = staged.create_image(image)?;
+        disable_copy_on_write(&target);
+        self.progress.begin(Step::Copying, metadata.len());
+        let checksum = copy(&mut disk, &target, self.progress).map_err(OperationError::copying(image))?;
+        self.progress.begin(Step::Verifying, metadata.len());
+        verify_copy(&target, &checksum, self.progress).map_err(OperationError::copying(image))
     }
 
     /// Stages the instance's volumes with a new `image`, which `link` creates at the given path. It gets a new id, so

@@ -255,6 +255,22 @@ impl VolumeDir {
         Ok(images)
     }
 
+    /// Returns whether an image of the set-aside directory `name` is a hard link to one that another such directory
+    /// preserves. That is so if its volume was carried over at first, and replaced later.
+    pub fn is_preserved_elsewhere(&self, instance: &InstanceId, name: &str, image: &str) -> bool {
+        let Some(file) = FileIdentity::of(&self.path(name).join(image)) else { return false };
+        let links_in = |directory: &str| {
+            let mut images = self.images(directory).ok().flatten().unwrap_or_default();
+            images.retain(|image| FileIdentity::of(&self.path(directory).join(image)) == Some(file));
+            images
+        };
+        let mut others =
+            self.names().into_iter().filter(|other| other != name && instance_of(other).as_ref() == Some(instance));
+        // Earlier releases do not record what they have carried over, so the file may still be a current volume.
+        links_in(&instance.to_string()).is_empty()
+            && others.any(|other| !links_in(&other).is_subset(&self.read_note(&other).unwrap_or_default().carried_over))
+    }
+
     /// Deletes a set-aside directory if all of its replaced images have become the instance's volumes.
     ///
     /// # Errors

@@ -162,6 +162,36 @@ fn undoing_a_reseed_restores_another_volume_only_if_that_was_lost() {
 }
 
 #[test]
+fn a_guest_never_writes_to_a_volume_that_another_set_aside_copy_preserves() {
+    let (_dir, host) = new_host();
+    host.write("photos.img", "earlier");
+    host.back_up("system", 0);
+    reseed(&host);
+    let staged = host.operation().stage_new_image("photos.img", &Host::owner(), |path| fs::write(path, "new")).unwrap();
+    host.volumes.replace_with_staged(&host.instance).unwrap();
+    drop(staged);
+
+    let _staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Moved, &Host::owner()).unwrap();
+    host.volumes.replace_with_staged(&host.instance).unwrap();
+    host.volumes.release_set_aside(&host.instance, "db-0.given-up-1").unwrap();
+    assert_eq!(host.contents(), volumes(&[("data.img", "system"), ("photos.img", "earlier")]));
+    fs::write(host.path("photos.img"), "later").unwrap();
+    assert_eq!(text_of(&host.volumes.path("db-0.given-up-2").join("photos.img")), "earlier");
+    assert!(!host.volumes.path("db-0.given-up-1").exists());
+}
+
+#[test]
+fn an_unrecorded_link_to_a_current_volume_is_not_among_the_images_to_restore() {
+    let (_dir, host) = new_host();
+    host.write("photos.img", "any");
+    host.back_up("system", 0);
+    reseed(&host);
+    host.volumes.update_note("db-0.given-up-1", |note| note.carried_over.clear()).unwrap();
+    let images = host.operation().images_to_restore("db-0.given-up-1", Role::Own).unwrap();
+    assert_eq!(Vec::from_iter(images), ["data.img"]);
+}
+
+#[test]
 fn a_restore_after_a_reseed_takes_the_latest_backup() {
     for image in ["data.img", "photos.img"] {
         let (_dir, host) = new_host();

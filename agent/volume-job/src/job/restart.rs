@@ -147,7 +147,8 @@ impl Job {
     pub(super) fn resume_restart(&self) -> Result<Outcome, JobError> {
         let marker = run_dir::read::<Option<StorePath>>(&self.run_dir.volume_replacement(&self.instance));
         let Some(runner) = marker.map_err(JobError::Record)? else {
-            return self.discard_replacement().and(Err(JobError::Killed));
+            self.discard_replacement()?;
+            return self.conclude_killed();
         };
         // The restart may not have been requested yet. A request that is refused because it has does no harm.
         if self.is_staged()? {

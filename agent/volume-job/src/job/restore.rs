@@ -81,6 +81,7 @@ impl Job {
         if self.spec.restart && role == Role::Own && self.is_placed_here()? {
             self.replace_at_restart(&staged, None)?;
         } else {
+            self.recorder.update(|record| record.staged_id = staged.id())?;
             if !self.replace_stopped()? {
                 return Err(JobError::NotReplaced(self.instance.clone()));
             }

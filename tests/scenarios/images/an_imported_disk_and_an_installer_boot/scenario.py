@@ -96,3 +96,13 @@ with subtest("after an undone reseed, the plan of a rollback names the snapshot 
     home.succeed(f"blixard volume restore-copy sectors-0.given-up-1 --on {home.name} --yes")
     plan = home.succeed("blixard volume rollback sectors --dry-run 2>&1")
     assert "from snapshot before" in plan and "after is newer" in plan, plan
+
+with subtest("a job that is killed after it has replaced the volumes says so"):
+    write(home, "/srv/user-data", b"#cloud-config\n")
+    never_ready = image_manifest(hosts, {"sectors": "/srv/large"})
+    never_ready["vms"]["sectors"]["ready"] = "exec:true"
+    apply(alpha, never_ready)
+    job = json.loads(home.succeed("blixard volume reseed sectors --restart --yes --no-wait --json"))["jobs"][0]["id"]
+    home.wait_until_succeeds(f"blixard volume jobs | grep '{job}.*start'")
+    home.succeed(f"systemctl kill --signal KILL blixard-volume-job@{job}")
+    home.wait_until_succeeds("blixard volume jobs --json | grep 'after it had replaced'")
