@@ -38,9 +38,8 @@ use crate::api::{self, ApiError, Stage};
 use crate::config::{Config, ConfigError};
 use crate::enrollment::EnrollmentError;
 use crate::notifications::{Notifier, agent_failure};
-use crate::reconciler::manifest_offer::OfferTrigger;
 use crate::telemetry::traces;
-use crate::{reconciler, telemetry, web};
+use crate::{telemetry, web};
 
 mod api_certificate;
 pub mod boot;
@@ -333,8 +332,18 @@ where
         let _ = api_stopped.await;
     }));
     let watchdog = watchdog::start();
-    let mut host =
-        HostContext { config, options, secrets, stage, api: service, notifier, connect, units: None, watchdog };
+    let mut host = HostContext {
+        config,
+        options,
+        secrets,
+        stage,
+        api: service,
+        notifier,
+        manifest_problems: watch::Sender::default(),
+        connect,
+        units: None,
+        watchdog,
+    };
     let mut result = host.run(data, control).await;
     if let Err(AgentError::Node(NodeError::Removed { own, .. })) = &result {
         host.stop_all_units(*own, control).await;
@@ -355,15 +364,6 @@ where
     api.abort();
     ports.shutdown().await;
     result
-}
-
-/// Offers the manifest. Aborts any earlier offer, so that an old manifest is never proposed after a new one.
-fn offer(config: &Config, handle: &Handle, occasion: OfferTrigger, offering: &mut tokio::task::JoinSet<()>) {
-    let Some(file) = config.manifest.clone() else { return };
-    let handle = handle.clone();
-    let marker = config.last_offer();
-    offering.abort_all();
-    offering.spawn(async move { reconciler::manifest_offer::offer(&handle, &file, &marker, occasion).await });
 }
 
 async fn stop(handle: &Handle, ended: &mut server::LoopExitReceiver) -> Result<LoopExit, AgentError> {

@@ -75,6 +75,7 @@ problem_codes! {
     RollingRebootHalted = "rolling-reboot-halted", Error;
     ManifestOutdated = "manifest-outdated", Error;
     ManifestPending = "manifest-pending", Error;
+    ManifestRefused = "manifest-refused", Error;
     UpgradeRequired = "upgrade-required", Error;
     CertificateRenewalFailed = "certificate-renewal-failed", Error;
     CertificateExpiring = "certificate-expiring", Notice;

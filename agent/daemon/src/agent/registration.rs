@@ -42,7 +42,7 @@ const FENCE_RESETS_SINCE: Level = Level(7);
 const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn start_reconciler<U: Units, F>(
-    HostContext { config, secrets, api, notifier, .. }: &HostContext<U, F>,
+    HostContext { config, secrets, api, notifier, manifest_problems, .. }: &HostContext<U, F>,
     handle: &Handle,
     units: Arc<U>,
     LeaseLink { held, registered }: LeaseLink,
@@ -92,7 +92,13 @@ pub fn start_reconciler<U: Units, F>(
         runners: runners.clone(),
         huge_pages: huge_pages.clone(),
     };
-    let problems = vec![liveness.problems(), missing_runners, notifier.problems(), network_problems];
+    let problems = vec![
+        liveness.problems(),
+        missing_runners,
+        notifier.problems(),
+        network_problems,
+        manifest_problems.subscribe(),
+    ];
     host_report::spawn(handle, &units, config, api, problems, tasks);
     tasks.spawn(usage::record(handle.clone(), config.clone()));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));

@@ -31,14 +31,14 @@ use super::inbound::InboundHandler;
 use super::local_instances::LocalInstances;
 use super::peer_store::PeerStore;
 use super::registration::start_reconciler;
-use super::{AgentError, AgentOptions, Control, notify, offer, stop, wait_for_stop};
+use super::{AgentError, AgentOptions, Control, notify, stop, wait_for_stop};
 use crate::api::{self, Stage};
 use crate::config::Config;
 use crate::enrollment::Enrollment;
 use crate::notifications::Notifier;
 use crate::reconciler;
 use crate::reconciler::lease::{self, HeldLease};
-use crate::reconciler::manifest_offer::OfferTrigger;
+use crate::reconciler::manifest_offer::{self, OfferTrigger};
 use crate::reconciler::suspension;
 
 /// What the reconciler shares with the renewal of the lease.
@@ -59,6 +59,8 @@ pub struct HostContext<U, F> {
     /// This host's API, as served to other hosts.
     pub api: api::Service,
     pub notifier: Arc<Notifier>,
+    /// Whether the cluster has refused this host's manifest.
+    pub manifest_problems: watch::Sender<Vec<blixard_proto::api::Problem>>,
     pub connect: F,
     /// `None` until the first connection to systemd.
     pub units: Option<Arc<U>>,
@@ -72,6 +74,17 @@ where
     F: Fn(Config) -> C,
     C: Future<Output = Result<U, UnitsError>>,
 {
+    /// Offers the manifest. Aborts any earlier offer, so that an old manifest is never proposed after a new one.
+    fn offer(&self, handle: &Handle, trigger: OfferTrigger, offering: &mut JoinSet<()>) {
+        offering.abort_all();
+        offering.spawn(manifest_offer::run(
+            handle.clone(),
+            self.config.clone(),
+            trigger,
+            self.manifest_problems.clone(),
+        ));
+    }
+
     /// Runs this host in successive roles until the agent is stopped or fails.
     pub async fn run(&mut self, mut data: Data, control: &mut mpsc::Receiver<Control>) -> Result<(), AgentError> {
         let dir = data.dir.clone();
@@ -252,7 +265,7 @@ where
                         if store.is_none() {
                             self.stage.send_replace(Stage::Member(handle.clone()));
                         }
-                        offer(&config, &handle, OfferTrigger::Start, &mut offering);
+                        self.offer(&handle, OfferTrigger::Start, &mut offering);
                     }
                 }
                 units = &mut connected, if is_member && !is_reconciling => {
@@ -277,7 +290,7 @@ where
                 },
                 message = control.recv() => match message {
                     Some(Control::Stop) | None => break stop(&handle, &mut ended).await,
-                    Some(Control::Reload) => offer(&config, &handle, OfferTrigger::Reload, &mut offering),
+                    Some(Control::Reload) => self.offer(&handle, OfferTrigger::Reload, &mut offering),
                 },
             }
         };

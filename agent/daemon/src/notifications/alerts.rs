@@ -143,6 +143,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::RunnerMissing => Class::Transient,
         Code::HostUnreachable
         | Code::ServerDiverged
+        | Code::ManifestRefused
         | Code::PortFault
         | Code::RollingRebootHalted
         | Code::CertificateRenewalFailed

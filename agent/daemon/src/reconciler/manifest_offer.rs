@@ -9,9 +9,12 @@ use blixard_core::limits;
 use blixard_core::manifest::{Manifest, ManifestError};
 use blixard_core::types::Level;
 use blixard_host::fence;
+use blixard_proto::api::Problem;
+use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::{input, memory};
+use tokio::sync::watch;
 
-use crate::config::ManifestFile;
+use crate::config::{Config, ManifestFile};
 use crate::manifest_upload::{EncodedManifest, Submission};
 
 /// Why a host's manifest could not be offered.
@@ -45,8 +48,31 @@ struct DeclaredManifest {
     current_index: u64,
 }
 
+/// Offers the host's manifest. A refusal stays in `problems` until the next offer, or until this host sees that the
+/// manifest has become current.
+pub async fn run(handle: Handle, config: Config, trigger: OfferTrigger, problems: watch::Sender<Vec<Problem>>) {
+    let Some(file) = &config.manifest else { return };
+    problems.send_replace(Vec::new());
+    let Some(Refused { hash, reason }) = offer(&handle, file, &config.last_offer(), trigger).await else { return };
+    let host = config.name();
+    problems.send_replace(vec![Problem::new(
+        ProblemCode::ManifestRefused,
+        Subject::Host(host.as_str()),
+        format!("the manifest of {host} was refused: {reason}"),
+        format!("correct its configuration, or remove the cause and run `systemctl reload blixard` on {host}"),
+    )]);
+    let mut changes = handle.changes();
+    while matches!(current_manifest_index(&handle, &hash), Ok(None)) && changes.changed().await.is_ok() {}
+    problems.send_replace(Vec::new());
+}
+
+struct Refused {
+    hash: String,
+    reason: String,
+}
+
 /// Offers the manifest, retrying until the cluster responds. An invalid manifest is logged and skipped.
-pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: OfferTrigger) {
+async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Option<Refused> {
     // An earlier offer may have been aborted while it waited for a feature level.
     handle.set_awaited_level(None);
     let reading = (file.clone(), marker.to_owned());
@@ -58,10 +84,14 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
     });
     let declared = match reading.await.expect("reading a manifest does not panic") {
         Ok(read) => read,
-        Err(error) => return tracing::error!(error = blixard_sys::error_chain(&error), "cannot submit the manifest"),
+        Err(error) => {
+            tracing::error!(error = blixard_sys::error_chain(&error), "cannot submit the manifest");
+            return None;
+        }
     };
     let hash = declared.manifest.hash;
     handle.await_level(declared.manifest.level()).await;
+    let mut refused = None;
     let current_index = loop {
         match propose(handle, file, &declared).await {
             Ok(CommandResponse { reply: Reply::Manifest { result: ManifestReply::Held, .. }, .. }) => {
@@ -71,6 +101,7 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
             Ok(CommandResponse { index, reply }) => {
                 if let Some(reason) = reply.refusal() {
                     tracing::error!(manifest = hash.short(), error = reason.one_line(), "the manifest was refused");
+                    refused = Some(Refused { hash: hash.to_string(), reason: reason.one_line() });
                     break 0;
                 }
                 tracing::info!(manifest = hash.short(), ?reply, "submitted the manifest");
@@ -87,6 +118,7 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
         let error = OfferError::Mark { path: marker.to_owned(), source };
         tracing::warn!(error = blixard_sys::error_chain(&error), "the next agent start will be treated as a boot");
     }
+    refused
 }
 
 /// Returns the path of the file that holds the log index at which the marker's manifest was current.

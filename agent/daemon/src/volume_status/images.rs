@@ -35,7 +35,7 @@ fn problem(host: &str, id: &InstanceId, fault: ImageFault) -> Problem {
             format!("the USB device {device} of {id} is not plugged into {host}"),
             format!(
                 "plug it into any port of {host}, run `blixard vm move {id}` to use that of another host, or remove it \
-                 from image.usb; until then, the VM cannot start after a stop"
+                 from image.usb; until then, the VM cannot start on {host} after a stop"
             ),
         ),
         ImageFault::UsbRefused { device, reason } => (

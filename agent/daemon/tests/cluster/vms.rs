@@ -1,5 +1,6 @@
 //! VMs created through the API, alongside those that a manifest declares.
 
+use blixard_daemon::agent::Control;
 use blixard_proto::api::{Presence, PutVmRequest, RemoveVmRequest, SetVmRunningRequest, StatusReply};
 use blixard_testkit::agents::{Agent, Api, Host, manifest, runner, wait_for};
 use tonic::Code;
@@ -124,4 +125,22 @@ async fn a_series_of_new_vms_does_not_cause_a_listing_of_all_runners_for_each() 
     }
     let count = listings() - before;
     assert!(count <= began.elapsed().as_millis() / 250 + 1, "{count} listings in {:?}", began.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_manifest_of_a_host_is_a_problem_until_it_is_corrected_or_applied() {
+    let hosts = Host::uninitialised(["alpha"]);
+    std::fs::write(hosts[0].manifest(), manifest(&[])).unwrap();
+    let [agent] = start(&hosts).await;
+    agent.client().await.put_vm(scratch(Presence::Absent)).await.unwrap();
+    let is_refused = |status: &StatusReply| status.problem_details.iter().any(|one| one.code == "manifest-refused");
+    for (vm, expected) in [("scratch", true), ("web", false), ("scratch", true)] {
+        std::fs::write(hosts[0].manifest(), manifest(&[(vm, "")])).unwrap();
+        agent.send(Control::Reload).await;
+        agent.wait_for_status("the outcome of the offer", |status| is_refused(status) == expected).await;
+    }
+    agent.client().await.remove_vm(RemoveVmRequest { name: "scratch".to_owned() }).await.unwrap();
+    agent.wait_for_status("the removal", |status| instance(status, "scratch-0").is_none()).await;
+    apply(&agent, manifest(&[("scratch", "")])).await.unwrap();
+    agent.wait_for_status("the end of the problem", |status| !is_refused(status)).await;
 }

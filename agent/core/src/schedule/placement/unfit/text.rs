@@ -111,7 +111,9 @@ impl UnfitReason {
             Self::Memory { needs, free, .. } => format!("free {} MiB more memory on {host}", needs - free),
             Self::Disk { needs, free, .. } => format!("free {} MiB more disk space on {host}", needs - free),
             Self::NoAddress { .. } => "extend the network's address range".to_owned(),
-            Self::Volumes { .. } => format!("run `blixard vm move {id} --to {host}`, which copies them"),
+            Self::Volumes { on } => {
+                format!("run `blixard vm move {id} --to {host}`, which copies them if {on} is reachable")
+            }
             Self::CopyOutOfSync => "wait for the resync".to_owned(),
             Self::VolumesLeaving => format!("wait for the move, or run `blixard vm move {id} --cancel`"),
             Self::Blocked(StartBlocker::RunnerInUse(user)) => format!("wait until {user} is updated"),
