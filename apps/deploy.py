@@ -6,25 +6,26 @@ its previous system.
 
 import argparse
 import base64
+import contextlib
+import fcntl
 import json
+import os
+import re
 import secrets
-import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
-from facts import Table, is_of_another_machine
+from facts import is_of_another_machine
+from outcome import POLL_SECONDS, errors_of, has_members, has_quorum, read_status, report, wait_for_status
 from remote import Failure, Host, Unreachable, nix, read_hosts, run_app
 
-# The code and the subject of each.
-Errors = set[tuple[str, str]]
 # As in hosts/agent.nix.
 SECRET = "/var/lib/secrets/blixard"
 UNIT = "blixard-deploy.service"
 RESULT = "/run/blixard-deploy.result"
 LOG = "/run/blixard-deploy.log"
 HEARTBEAT = "/run/blixard-deploy.heartbeat"
-POLL_SECONDS = 1
+GIVEN_UP = "/run/blixard-deploy.given-up"
 
 
 def main() -> None:
@@ -40,10 +41,17 @@ def main() -> None:
     hosts = [host for host in listed if host.name not in arguments.skip]
     if not hosts or len(hosts) + len(set(arguments.skip)) != len(listed):
         parser.error("--skip must name hosts in site.nix, but not all")
+    lock_flake()
     for host in hosts:
-        prepare(host, arguments.timeout)
+        # The next step reports an unreachable host, which must not cause the reboot of another.
+        with contextlib.suppress(Unreachable):
+            cancel_reboot(host, arguments.timeout)
+    for host in hosts:
+        check_survey(host)
     share_secret(hosts, may_create=not arguments.skip)
-    known = errors_of(read_status(hosts[0]))
+    status = read_status(hosts[0])
+    for name in sorted({node["name"] for node in status.get("nodes", [])} - {host.name for host in listed}):
+        print(f"warning: {name} is not in site.nix, but stays a member until you run `blixard node remove {name}`")
     unbuilt = Failure("cannot build the hosts; none was switched", "fix the error above")
     (built,) = json.loads(nix(unbuilt, "build", ".#hosts", "--json", "--no-link"))
     systems = {host: str(Path(built["outputs"]["out"], host.name).readlink()) for host in hosts}
@@ -54,29 +62,60 @@ def main() -> None:
         nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
     for host, system in systems.items():
         if not arguments.boot:
-            # Its own agent may still be down from a failed deployment.
-            was_member = any(has_members(read_status(other), [host]) for other in hosts)
+            # It may have had another name, or its own agent may still be down from a failed deployment.
+            was_member = has_quorum(read_status(host)) or any(has_members(read_status(other), [host]) for other in hosts)
             switch(host, system, arguments.timeout)
             if was_member and not has_quorum(wait_for_status(host, has_quorum, arguments.timeout)):
-                raise Failure(f"{host.name}: its agent has not rejoined the cluster, and its boot default is unchanged",
-                              "see `journalctl -u blixard` there; deploy a fix, or reboot it into its previous system")
+                raise agent_failure(host, "has not rejoined the cluster, and its boot default is unchanged")
+            for switched in hosts[:hosts.index(host) + 1]:
+                if not is_active(switched, "blixard.service"):
+                    raise agent_failure(switched, f"is not running, so the boot default of {host.name} is unchanged")
         host.run("make the system its boot default",
                  f"nix-env --profile /nix/var/nix/profiles/system --set {system}; {system}/bin/switch-to-configuration boot")
     if arguments.boot:
         print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
     else:
-        report(hosts, known, arguments.timeout)
+        report(hosts, errors_of(status), arguments.timeout)
 
 
-def prepare(host: Host, timeout: int) -> None:
-    """Cancels the reboot of an interrupted deployment, and checks that the host is the one that was surveyed."""
-    if host.run("look for an earlier switch", f"systemctl is-active {UNIT} || true").split()[-1:] == ["active"]:
-        host.say("waiting for an earlier switch")
+def lock_flake() -> None:
+    """Excludes other deployments from this directory until the process exits."""
+    try:
+        fcntl.flock(os.open(".", os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise Failure("another deployment of this flake is running", "wait for it to finish") from None
+
+
+def is_active(host: Host, unit: str) -> bool:
+    state = host.run(f"read the state of {unit}", f"systemctl is-active {unit} || true")
+    return state.split()[-1:] in (["active"], ["reloading"])
+
+
+def agent_failure(host: Host, what: str) -> Failure:
+    status = host.run("read the status", "blixard status 2>&1 || true").strip()
+    return Failure(f"{host.name}: its agent {what}. Its status is:\n{status}",
+                   "see `journalctl -u blixard` there; deploy a fix, or boot its previous system")
+
+
+def cancel_reboot(host: Host, timeout: int) -> None:
+    """Confirms the switch of an interrupted deployment."""
+    if is_active(host, UNIT):
+        host.say("waiting for an earlier switch; it reboots if this command ends meanwhile")
         confirm(host, timeout)
+
+
+def check_survey(host: Host) -> None:
+    """Fails if the host is not the one that was surveyed, or has been reinstalled since."""
     path = Path(f"facts-{host.name}.json")
     if is_of_another_machine(path, host.address, host.run("read its interfaces", "ip link")):
         raise Failure(f"{host.name}: {path} does not describe the machine at {host.address}; no host was switched",
                       f"correct site.nix, or delete that file and hardware-{host.name}.nix, and run `nix run .#survey`")
+    hardware = Path(f"hardware-{host.name}.nix")
+    text = hardware.read_text(errors="replace") if hardware.exists() else ""
+    named = set(re.findall(r'^[^#\n]*"/dev/disk/by-uuid/([\w-]+)"', text, re.MULTILINE))
+    if named and (missing := named - set(host.run("list its disks", "ls /dev/disk/by-uuid || true").split())):
+        raise Failure(f"{host.name}: it lacks the disk {min(missing)} in {hardware}; no host was switched",
+                      f"remove that disk from the file; after a reinstallation, delete it and {path}, and survey again")
 
 
 def share_secret(hosts: list[Host], may_create: bool) -> None:
@@ -90,6 +129,8 @@ def share_secret(hosts: list[Host], may_create: bool) -> None:
                       f"compare `sha256sum {SECRET}`, and remove that file where it is wrong")
     if not owners and not may_create:
         raise Failure("none of these hosts has the cluster secret, but a skipped one may", "deploy without --skip")
+    if not owners and any(has_quorum(read_status(host)) for host in hosts):
+        raise Failure(f"the cluster is running, but no host has its secret in {SECRET}", "copy the current secret there")
     secret = next(iter(owners.values()), base64.b64encode(secrets.token_hex(32).encode()).decode())
     for host in hosts:
         if host not in owners:
@@ -103,14 +144,14 @@ def share_secret(hosts: list[Host], may_create: bool) -> None:
 
 def switch(host: Host, system: str, timeout: int) -> None:
     """Activates a system in a unit on the host, which outlasts the connection, and reboots the host once logins cease."""
-    host.say(f"switching; the output is in {LOG} there")
+    host.say(f"switching, with the output in {LOG} there; it reboots if this command ends meanwhile")
     # networkd applies its configuration shortly after the switch.
     activation = f"sleep 1; {system}/bin/switch-to-configuration test > {LOG} 2>&1; code=$?; sleep 2; echo $code > {RESULT}"
     watchdog = (f"idle=0; while [ $idle -lt {timeout} ]; do sleep 1; idle=$((idle + 1)); "
-                f"! rm {HEARTBEAT} 2> /dev/null || idle=0; done; systemctl reboot")
+                f"! rm {HEARTBEAT} 2> /dev/null || idle=0; done; touch {GIVEN_UP}; systemctl reboot")
     try:
         host.run("start the switch", f"""
-            rm -f {RESULT}
+            rm -f {RESULT} {GIVEN_UP}
             systemd-run --quiet --collect --unit {UNIT} -E PATH -E LOCALE_ARCHIVE /bin/sh -c '({activation}) & {watchdog}'
         """)
         result = confirm(host, timeout)
@@ -124,11 +165,12 @@ def switch(host: Host, system: str, timeout: int) -> None:
 
 
 def confirm(host: Host, timeout: int) -> str:
-    """Waits for the exit status of a switch, and cancels the reboot."""
+    """Waits for the exit status of a switch, and cancels the reboot. The script can be repeated if its output is lost."""
     script = f"""
-        if ! systemctl is-active --quiet {UNIT}; then echo rebooted
-        elif [ -s {RESULT} ]; then systemctl stop {UNIT}; cat {RESULT}; rm {RESULT}
-        else touch {HEARTBEAT}; echo running
+        if [ -e {GIVEN_UP} ]; then echo rebooted
+        elif [ -s {RESULT} ]; then systemctl stop {UNIT} || ! systemctl is-active --quiet {UNIT}; cat {RESULT}
+        elif systemctl is-active --quiet {UNIT}; then touch {HEARTBEAT}; echo running
+        else echo rebooted
         fi"""
     reached_at = noted_at = time.monotonic()
     while time.monotonic() - reached_at < timeout:
@@ -138,7 +180,8 @@ def confirm(host: Host, timeout: int) -> str:
         except Unreachable:
             continue
         if result == "rebooted":
-            break
+            raise Failure(f"{host.name}: it has returned to its previous system with a reboot during the switch",
+                          "see `journalctl --boot -1` there, and deploy again")
         if result != "running":
             return result
         reached_at = time.monotonic()
@@ -147,61 +190,6 @@ def confirm(host: Host, timeout: int) -> str:
             host.say(f"still switching; see {LOG} there. After Ctrl-C, it reboots into its previous system")
     raise Failure(f"{host.name}: cannot log in after the switch, so the host returns to its previous system with a reboot",
                   f"check sshKey in site.nix, and the network in facts-{host.name}.json")
-
-
-def report(hosts: list[Host], known: Errors, timeout: int) -> None:
-    """Waits for the cluster, and prints its status and its services. Fails if it has other errors than the known ones."""
-    print("waiting for the cluster", flush=True)
-    status = wait_for_status(hosts[0], lambda seen: is_ready(seen, hosts, known), timeout)
-    print("\n" + hosts[0].run("read the status", "blixard status 2>&1 || true"))
-    for service in status.get("services", []):
-        for port in service["ports"]:
-            for address in [port["address"]] if port["address"] else [host.bracketed for host in hosts]:
-                print(f"{service['vm']}: {endpoint(address, port)}")
-    sys.stdout.flush()
-    if not is_ready(status, hosts, known):
-        raise Failure("all hosts have switched, but the cluster is not healthy yet", "follow the hints in its status")
-
-
-def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int) -> Table:
-    """Returns the first status that meets the condition, or the last one before the timeout."""
-    deadline = time.monotonic() + timeout
-    while not condition(status := read_status(host)) and time.monotonic() < deadline:
-        time.sleep(POLL_SECONDS)
-    return status
-
-
-def read_status(host: Host) -> Table:
-    _, brace, rest = host.run("read the status", "blixard status --json || true").partition("{")
-    status: Table = json.loads(brace + rest or "{}")
-    return status
-
-
-def has_quorum(status: Table) -> bool:
-    return bool((status.get("cluster") or {}).get("quorum"))
-
-
-def has_members(status: Table, hosts: list[Host]) -> bool:
-    return has_quorum(status) and {node["name"] for node in status["nodes"]} >= {host.name for host in hosts}
-
-
-def errors_of(status: Table) -> Errors:
-    problems = status.get("problemDetails", [])
-    return {(each["code"], json.dumps(each["subject"])) for each in problems if each["severity"] == "error"}
-
-
-def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:
-    return (
-        has_members(status, hosts)
-        and errors_of(status) <= known
-        and all(vm["state"] not in ("pending", "starting") for vm in status["vms"]))
-
-
-def endpoint(address: str, port: Table) -> str:
-    scheme = {("tcp", 80): "http", ("tcp", 443): "https"}.get((port["protocol"], port["guestPort"]))
-    if not scheme:
-        return f"{address}:{port['port']}/{port['protocol']}"
-    return f"{scheme}://{address}/" if port["port"] == port["guestPort"] else f"{scheme}://{address}:{port['port']}/"
 
 
 if __name__ == "__main__":

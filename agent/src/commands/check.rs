@@ -17,6 +17,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use crate::error::CliError;
 use crate::manifest_file::read_manifest;
 use crate::options::OutputFormat;
+use crate::output::width;
+use crate::output::wrap::fold;
 use crate::values::size_mib;
 
 #[derive(Args, Debug)]
@@ -81,11 +83,14 @@ pub fn check_manifest(file: &Path, output: OutputFormat) -> Result<ExitCode, Cli
             }
         }
     }
-    output.print_message(&format!(
+    let hash = manifest.hash();
+    let message = format!(
         "{}: {}, {}, {}",
         file.display(),
         amounts::count(manifest.vms.len(), "VM"),
         amounts::count(manifest.instances().count(), "instance"),
-        manifest.hash().short()
-    ))
+        hash.short()
+    );
+    let json = || serde_json::json!({ "message": message, "hash": hash.to_string() });
+    output.print_result(&fold(&message, width::stdout()), json)
 }

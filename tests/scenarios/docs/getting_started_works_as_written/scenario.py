@@ -189,17 +189,24 @@ with subtest("the survey has found the facts that the flake's checks use, and ke
     shutil.copy(computer / "facts-alpha.json", computer / "facts-beta.json")
     assert "facts-beta.json does not describe" in failure_of("nix run .#deploy")
     (computer / "facts-beta.json").write_text("edited")
+    (computer / "hardware-beta.nix").write_text('{ fileSystems."/".device = "/dev/disk/by-uuid/0A1B-2C3D"; }')
+    assert "beta: it lacks the disk 0A1B-2C3D" in failure_of("nix run .#deploy")
     (computer / "hardware-beta.nix").unlink()
     assert "beta: wrote hardware-beta.nix" in run("nix run .#survey")[1]
     assert (computer / "facts-beta.json").read_text() == "edited"
 
 with subtest("no secret is replaced, a missing one is copied, and a failed switch ends the deployment"):
+    assert "another deployment" in failure_of("flock . nix run .#deploy")
     before = secrets()
     assert len(set(before)) == 1 and before[0].startswith("600\n")
     beta.succeed(f"echo other > {SECRET}")
     assert "not all the same" in failure_of("nix run .#deploy")
     beta.succeed(f"grep other {SECRET}", f": > {SECRET}")
     assert "a skipped one may" in failure_of("nix run .#deploy -- --skip alpha --skip gamma")
+    for host in (alpha, gamma):
+        host.succeed(f"mv {SECRET} /root/secret")
+    assert "the cluster is running" in failure_of("nix run .#deploy")
+    alpha.succeed(f"mv /root/secret {SECRET}")
     alpha.succeed("echo 'echo a unit has failed; exit 4' > /run/fault", f"rm {PROFILE}")
     said = failure_of("nix run .#deploy")
     assert "alpha: the switch has failed" in said and "a unit has failed" in said and "beta: switching" not in said, said

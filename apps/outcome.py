@@ -1,0 +1,100 @@
+"""Reads the cluster's status, and decides whether a deployment has succeeded."""
+
+import json
+import sys
+import time
+from collections.abc import Callable
+
+from facts import Table
+from remote import Failure, Host
+
+# The code and the subject of each.
+Errors = set[tuple[str, str]]
+MANIFEST = "/etc/blixard/manifest.json"
+FAILED_UPDATES = {"update-blocked", "update-halted", "update-rolled-back"}
+POLL_SECONDS = 1
+
+
+def report(hosts: list[Host], known: Errors, timeout: int) -> None:
+    """Waits for the cluster, and prints its status and its services. Fails unless it runs what the hosts declare."""
+    print("waiting for the cluster", flush=True)
+    wait_for_status(hosts[0], lambda seen: has_quorum(seen) and runs_own_manifest(hosts[0]), timeout)
+    is_current = runs_own_manifest(hosts[0])
+    status = wait_for_status(hosts[0], lambda seen: not is_current or has_ended(seen, hosts, known), timeout)
+    print("\n" + hosts[0].run("read the status", "blixard status 2>&1 || true"))
+    for service in status.get("services", []):
+        for port in service["ports"]:
+            for address in [port["address"]] if port["address"] else [host.bracketed for host in hosts]:
+                print(f"{service['vm']}: {endpoint(address, port)}")
+    sys.stdout.flush()
+    if has_quorum(status) and not is_current:
+        raise Failure("all hosts have switched, but the cluster runs another manifest than theirs",
+                      f"on {hosts[0].name}, see `blixard manifest ls`; to replace it, run `blixard apply {MANIFEST}`")
+    if any(code in FAILED_UPDATES for code, _ in errors_of(status)):
+        raise Failure("all hosts have switched, but the update of a VM has failed", "follow the hints in the status")
+    if not is_ready(status, hosts, known):
+        raise Failure("all hosts have switched, but the cluster is still updating or not healthy",
+                      "follow the hints in its status; to wait longer, use --timeout")
+
+
+def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int) -> Table:
+    """Returns the first status that meets the condition, or the last one before the timeout."""
+    deadline = time.monotonic() + timeout
+    while not condition(status := read_status(host)) and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+    return status
+
+
+def query(host: Host, command: str) -> Table:
+    # A login script may have printed something first.
+    output = host.run("read the status", f"echo @@; blixard {command} --json || true")
+    response: Table = json.loads(output.rpartition("@@\n")[2] or "{}")
+    return response
+
+
+def read_status(host: Host) -> Table:
+    return query(host, "status")
+
+
+def runs_own_manifest(host: Host) -> bool:
+    heads = query(host, "manifest ls").get("heads")
+    return bool(heads and heads[-1]["hash"] == query(host, f"check-manifest {MANIFEST}").get("hash"))
+
+
+def has_quorum(status: Table) -> bool:
+    return bool((status.get("cluster") or {}).get("quorum"))
+
+
+def has_members(status: Table, hosts: list[Host]) -> bool:
+    return has_quorum(status) and {node["name"] for node in status["nodes"]} >= {host.name for host in hosts}
+
+
+def errors_of(status: Table) -> Errors:
+    problems = status.get("problemDetails", [])
+    return {(each["code"], json.dumps(each["subject"])) for each in problems if each["severity"] == "error"}
+
+
+def update_states(status: Table) -> set[str]:
+    """Leaves out the updates of stopped VMs, which wait for their start."""
+    started = {vm["name"] for vm in status.get("vms", []) if vm["state"] != "stopped"}
+    return {update["state"] for update in status.get("updates", []) if update["vm"] in started}
+
+
+def has_ended(status: Table, hosts: list[Host], known: Errors) -> bool:
+    return bool(update_states(status) & {"halted", "returned"}) or is_ready(status, hosts, known)
+
+
+def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:
+    """`known` has the errors from before the deployment, which do not count against it."""
+    return (
+        has_members(status, hosts)
+        and not update_states(status) & {"going", "returning"}
+        and errors_of(status) <= known
+        and all(vm["state"] not in ("pending", "starting") for vm in status["vms"]))
+
+
+def endpoint(address: str, port: Table) -> str:
+    scheme = {("tcp", 80): "http", ("tcp", 443): "https"}.get((port["protocol"], port["guestPort"]))
+    if not scheme:
+        return f"{address}:{port['port']}/{port['protocol']}"
+    return f"{scheme}://{address}/" if port["port"] == port["guestPort"] else f"{scheme}://{address}:{port['port']}/"

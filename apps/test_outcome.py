@@ -1,0 +1,44 @@
+"""When a deployment counts as a success."""
+
+import contextlib
+import io
+import json
+import unittest
+from types import SimpleNamespace
+
+from outcome import errors_of, report
+from remote import Failure
+
+
+def conclude(current="own", state="running", update=None, error=None):
+    """Reports on a cluster that had the same status before the deployment."""
+    status = {
+        "cluster": {"quorum": True},
+        "nodes": [{"name": "alpha"}],
+        "vms": [{"name": "web", "state": state}],
+        "updates": [{"vm": "web", "state": update}] if update else [],
+        "problemDetails": [{"code": error, "subject": "web", "severity": "error"}] if error else [],
+    }
+    responses = {"status": status, "manifest": {"heads": [{"hash": "own"}, {"hash": current}]},
+                 "check-manifest": {"hash": "own"}}
+
+    def run(_, script):
+        return "welcome {user}@@\n" + json.dumps(responses[script.partition("blixard")[2].split()[0]])
+
+    host = SimpleNamespace(name="alpha", run=run)
+    with contextlib.redirect_stdout(io.StringIO()):
+        report([host], errors_of(status), timeout=0)
+
+
+class Outcomes(unittest.TestCase):
+    def test_an_earlier_error_is_excused_unless_it_is_a_failed_update(self):
+        conclude(error="backup-failed")
+        self.assertRaisesRegex(Failure, "has failed", conclude, update="returned", error="update-rolled-back")
+
+    def test_an_update_must_finish_unless_it_waits_for_an_operator(self):
+        conclude(update="on-restart")
+        conclude(update="going", state="stopped")
+        self.assertRaisesRegex(Failure, "still updating", conclude, update="going")
+
+    def test_the_manifest_of_the_hosts_must_be_current(self):
+        self.assertRaisesRegex(Failure, "another manifest", conclude, current="other")
