@@ -67,7 +67,8 @@ def main() -> None:
             switch(host, system, arguments.timeout)
             if was_member and not has_quorum(wait_for_status(host, has_quorum, arguments.timeout)):
                 raise agent_failure(host, "has not rejoined the cluster, and its boot default is unchanged")
-            for switched in hosts[:hosts.index(host) + 1]:
+            # The first host has run the new agent the longest.
+            for switched in dict.fromkeys([hosts[0], host]):
                 if not is_active(switched, "blixard.service"):
                     raise agent_failure(switched, f"is not running, so the boot default of {host.name} is unchanged")
         host.run("make the system its boot default",
