@@ -85,6 +85,9 @@ const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for the response to a keepalive ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a connection stays open once its CA is no longer trusted. It carries Raft messages until its successor has
+/// connected, because a handshake can take longer than the election timeout.
+const ROTATION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Handler for requests from other hosts. The daemon implements it.
 #[tonic::async_trait]

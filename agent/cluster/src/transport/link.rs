@@ -19,6 +19,7 @@ use blixard_proto::peer as proto;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{RaftEnd, RaftFrame};
 use blixard_sys::error_chain;
+use futures_util::future::OptionFuture;
 use hyper_util::rt::TokioIo;
 use raft::eraftpb::Message;
 use tokio::sync::{Notify, mpsc, watch};
@@ -29,7 +30,7 @@ use tracing::{debug, error, info, warn};
 
 use super::connect::LazyChannel;
 use super::incarnations::Hello;
-use super::{Directory, Inbound, MAX_MESSAGE_BYTES, Member, PeerEvent, Shared, Tasks, connect};
+use super::{Directory, Inbound, MAX_MESSAGE_BYTES, Member, PeerEvent, ROTATION_GRACE_PERIOD, Shared, Tasks, connect};
 use crate::pki::{ExpectedPeer, NodeIdentity, member_client};
 
 /// Maximum number of messages queued per peer.
@@ -55,6 +56,8 @@ pub struct Links(RwLock<Table>);
 #[derive(Default)]
 struct Table {
     links: BTreeMap<NodeId, Link>,
+    /// The links from before the end of a CA rotation, during the [`ROTATION_GRACE_PERIOD`].
+    retired: BTreeMap<NodeId, Link>,
     nodes: BTreeMap<RaftId, NodeId>,
 }
 
@@ -90,7 +93,7 @@ impl Links {
         let mut dropped = BTreeSet::new();
         for message in messages {
             let to = RaftId(message.to);
-            let Some(link) = table.nodes.get(&to).and_then(|node| table.links.get(node)) else {
+            let Some(link) = table.link_to(to) else {
                 debug!(peer = %to, "dropped a message for a peer that is not in the directory");
                 continue;
             };
@@ -163,6 +166,7 @@ pub async fn follow_directory(shared: Arc<Shared>) {
     let mut identity = shared.identity.subscribe();
     let mut trusted = Vec::new();
     let mut unused = tokio::time::interval(IDLE_TIMEOUT);
+    let mut grace_ends = None;
     loop {
         let members = directory.borrow_and_update().clone();
         let own = identity.borrow_and_update().clone();
@@ -172,7 +176,8 @@ pub async fn follow_directory(shared: Arc<Shared>) {
             shared.links.change(|table| {
                 if dropped_ca {
                     // The peers of these connections may have certificates from a CA that is no longer trusted.
-                    table.links.clear();
+                    table.retired = std::mem::take(&mut table.links);
+                    grace_ends = Some(Instant::now() + ROTATION_GRACE_PERIOD);
                 }
                 table.match_members(&members, &own, &shared);
             });
@@ -182,6 +187,10 @@ pub async fn follow_directory(shared: Arc<Shared>) {
         tokio::select! {
             changed = directory.changed() => if changed.is_err() { return },
             changed = identity.changed() => if changed.is_err() { return },
+            Some(()) = OptionFuture::from(grace_ends.map(tokio::time::sleep_until)) => {
+                grace_ends = None;
+                shared.links.change(|table| table.retired.clear());
+            }
             _ = unused.tick() => {
                 shared.side_channels.close_unused();
                 // Servers keep their connections open for Raft messages.
@@ -194,6 +203,14 @@ pub async fn follow_directory(shared: Arc<Shared>) {
 }
 
 impl Table {
+    /// Returns the link that carries the Raft messages for a server.
+    fn link_to(&self, server: RaftId) -> Option<&Link> {
+        let node = self.nodes.get(&server)?;
+        let link = self.links.get(node)?;
+        let retired = self.retired.get(node).filter(|_| !link.state.connected.load(Ordering::Relaxed));
+        Some(retired.unwrap_or(link))
+    }
+
     fn match_members(&mut self, members: &Directory, own: &Arc<NodeIdentity>, shared: &Arc<Shared>) {
         self.links.retain(|node, link| members.get(*node) == Some(&link.member));
         for (node, member) in members.servers() {

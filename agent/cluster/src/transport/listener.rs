@@ -24,7 +24,10 @@ use super::admission::{Challenge, JoinService};
 use super::peer::{PeerService, no_certificate};
 use super::proxy::{API_PATHS, ApiResponse};
 use super::rate_limit::ConnectionPermit;
-use super::{KEEPALIVE_TIMEOUT, ListenerTls, MAX_ASSIGNMENT_BYTES, MAX_FRAME_BYTES, SERVER_KEEPALIVE_INTERVAL, Shared};
+use super::{
+    KEEPALIVE_TIMEOUT, ListenerTls, MAX_ASSIGNMENT_BYTES, MAX_FRAME_BYTES, ROTATION_GRACE_PERIOD,
+    SERVER_KEEPALIVE_INTERVAL, Shared,
+};
 use crate::pki::peer_of;
 
 /// Timeout for the TLS handshake.
@@ -158,7 +161,10 @@ impl Listener {
         let over = async {
             if let Some((peer, certificate)) = peer.zip(certificate) {
                 tokio::select! {
-                    () = self.shared.wait_for_distrust(&certificate) => {}
+                    () = async {
+                        self.shared.wait_for_distrust(&certificate).await;
+                        tokio::time::sleep(ROTATION_GRACE_PERIOD).await;
+                    } => {}
                     () = async {
                         self.shared.wait_for_removal(peer).await;
                         tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;

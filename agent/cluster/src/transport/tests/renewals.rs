@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blixard_core::types::ClusterEpoch;
+use blixard_proto::peer::peer_client::PeerClient;
+use tokio::task::JoinHandle;
 
 use super::rig::*;
 use crate::pki::{Authority, Clock, ExpectedPeer, Issued, NodeIdentity, member_client};
@@ -100,4 +102,34 @@ async fn connections_close_when_their_ca_is_no_longer_trusted() {
     wait_for("two streams", || {}, || calls(&cluster).iter().zip(opened).all(|(now, then)| *now > then)).await;
     meet(&mut cluster, 0, 1).await;
     meet(&mut cluster, 1, 0).await;
+}
+
+#[tokio::test]
+async fn a_distrusted_connection_carries_messages_for_a_grace_period_and_then_closes() {
+    let mut cluster = Cluster::pair().await;
+    for (from, to) in [(0, 1), (1, 0)] {
+        let sender = cluster.nodes[from].transport.clone();
+        let send = || sender.send(vec![heartbeat(from, to, 1)]);
+        wait_for("a message", send, || cluster.nodes[to].steps.try_recv().is_ok()).await;
+    }
+    // These calls send nothing, so they end only with their connections.
+    let calls = [(0, 1), (1, 0)].map(|(from, to)| {
+        let channel = cluster.nodes[from].transport.shared.links.channel(node(to)).unwrap();
+        tokio::spawn(async { PeerClient::new(channel).raft(tokio_stream::pending()).await })
+    });
+
+    // Only one node changes its CA, so that no new connection can be opened.
+    let new = Authority::create(cluster.authority.cluster()).unwrap();
+    let own = &cluster.identities[1];
+    let certificate = new.issue(&own.request().unwrap(), ClusterEpoch::FIRST, own.node).unwrap();
+    let issued = Issued { authorities: vec![new.certificate().to_vec()], certificate };
+    let rotated = cluster.nodes[1].transport.clone();
+    rotated.set_identity(&own.reissued(issued, Clock::default()).unwrap()).unwrap();
+    wait_for("a new link", || {}, || rotated.faults().contains_key(&node(0))).await;
+
+    for (from, to) in [(0, 1), (1, 0)] {
+        cluster.nodes[from].transport.send(vec![heartbeat(from, to, 2)]);
+        next("a message", &mut cluster.nodes[to].steps, |message| message.term == 2).await;
+    }
+    wait_for("closed connections", || {}, || calls.iter().all(JoinHandle::is_finished)).await;
 }
