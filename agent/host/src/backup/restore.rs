@@ -206,16 +206,18 @@ impl Operation<'_> {
         let images = self.images_to_restore(name, role)?;
         let kept = self.volumes.read_note(name).unwrap_or_default();
         let staged = Staged::create(self.volumes, self.instance, owner)?;
+        let mut shared = Vec::new();
+        for image in &images {
+            if self.volumes.is_preserved_elsewhere(self.instance, name, image)? {
+                shared.push(image);
+            }
+        }
         staged.link_from(&source)?;
         for image in self.volumes.images(name)?.unwrap_or_default().difference(&images) {
             std::fs::remove_file(staged.path().join(image)).map_err(OperationError::writing(staged.path()))?;
         }
-        for image in &images {
-            if !staged.path().join(image).is_symlink()
-                && self.volumes.is_preserved_elsewhere(self.instance, name, image)
-            {
-                self.replace_link_with_copy(&staged, image)?;
-            }
+        for image in shared {
+            self.replace_link_with_copy(&staged, image)?;
         }
         // A volume that was renamed since is restored under its new name, unless the copy has another file of that name.
         let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();

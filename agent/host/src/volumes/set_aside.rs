@@ -255,20 +255,30 @@ impl VolumeDir {
         Ok(images)
     }
 
-    /// Returns whether an image of the set-aside directory `name` is a hard link to one that another such directory
-    /// preserves. That is so if its volume was carried over at first, and replaced later.
-    pub fn is_preserved_elsewhere(&self, instance: &InstanceId, name: &str, image: &str) -> bool {
-        let Some(file) = FileIdentity::of(&self.path(name).join(image)) else { return false };
+    /// Returns whether an image of the set-aside directory `name` has another hard link that may preserve its data. That is
+    /// so if its volume was carried over at first, and replaced later.
+    ///
+    /// Only links that are known to preserve nothing are discounted, so a directory that cannot be read is protected.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn is_preserved_elsewhere(&self, instance: &InstanceId, name: &str, image: &str) -> Result<bool, VolumesError> {
+        let path = self.path(name).join(image);
+        let file = fs::symlink_metadata(&path).map_err(|source| VolumesError::Read { path, source })?;
         let links_in = |directory: &str| {
             let mut images = self.images(directory).ok().flatten().unwrap_or_default();
-            images.retain(|image| FileIdentity::of(&self.path(directory).join(image)) == Some(file));
+            images.retain(|image| FileIdentity::of(&self.path(directory).join(image)) == Some((&file).into()));
             images
         };
-        let mut others =
-            self.names().into_iter().filter(|other| other != name && instance_of(other).as_ref() == Some(instance));
         // Earlier releases do not record what they have carried over, so the file may still be a current volume.
-        links_in(&instance.to_string()).is_empty()
-            && others.any(|other| !links_in(&other).is_subset(&self.read_note(&other).unwrap_or_default().carried_over))
+        if file.is_symlink() || !links_in(&instance.to_string()).is_empty() {
+            return Ok(false);
+        }
+        let others =
+            self.names().into_iter().filter(|other| other != name && instance_of(other).as_ref() == Some(instance));
+        let carried_over =
+            others.flat_map(|other| &links_in(&other) & &self.read_note(&other).unwrap_or_default().carried_over);
+        Ok(file.nlink() > 1 + carried_over.count() as u64)
     }
 
     /// Deletes a set-aside directory if all of its replaced images have become the instance's volumes.

@@ -4,17 +4,18 @@
 //! Each test runs itself under strace, which injects the fault. `BLIXARD_SEED=N` selects other clocks.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, thread};
 
 use blixard_core::types::Timestamp;
+use blixard_host::backup::restore::Role;
 use blixard_host::backup::targets::Store;
 use blixard_host::import::{ImportError, ImportRequest, PreparedImport, Selection, prepare_import};
 use blixard_host::volumes::backup_history::BackupSchedule;
 
-use crate::host::{DAY_MS, Host, text_of, volumes};
+use crate::host::{DAY_MS, Host, new_host, text_of, volumes};
 
 const ROOT: &str = "BLIXARD_TEST_ROOT";
 /// The system calls that can change a file. A name with a question mark does not exist on every architecture.
@@ -194,6 +195,43 @@ fn a_restore_within_a_dedicated_file_system_survives_a_fault_at_every_step() {
         |host| host.restore(Some(&fs::read_to_string(host.root.join("tuesday")).unwrap())).is_ok(),
         |host| host.contents() == both("tuesday") && host.path(".blixard/db-0.given-up-1").exists(),
     );
+}
+
+/// Sets today's volumes aside, and lets a second set-aside directory preserve one of the files.
+fn set_aside_twice(host: &Host) {
+    host.restore_from(&host.operation().snapshots(), None).unwrap();
+    let [first, second] = ["db-0.given-up-1", "db-0.given-up-2"].map(|name| host.volumes.path(name));
+    fs::create_dir(&second).unwrap();
+    fs::hard_link(first.join("logs.img"), second.join("logs.img")).unwrap();
+}
+
+fn restore_first_copy(host: &Host) -> bool {
+    let staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Own, &Host::owner());
+    staged.is_ok() && host.volumes.replace_with_staged(&host.instance).is_ok()
+}
+
+fn is_restored_and_unshared(host: &Host) -> bool {
+    host.contents() == both("today") && fs::metadata(host.path("logs.img")).unwrap().nlink() == 1
+}
+
+#[test]
+fn a_restore_of_a_shared_set_aside_image_survives_a_fault_at_every_step() {
+    inject_faults_after(set_aside_twice, restore_first_copy, is_restored_and_unshared);
+}
+
+#[test]
+fn an_image_is_not_shared_with_a_set_aside_directory_that_cannot_be_read() {
+    if let Some(root) = child_root() {
+        return assert!(restore_first_copy(&Host::new(&root)));
+    }
+    let (dir, host) = new_host();
+    prepare(&host, &mut fastrand::Rng::with_seed(0));
+    set_aside_twice(&host);
+    let unreadable = host.volumes.path("db-0.given-up-2");
+    let Outcome { succeeded, trace } =
+        run_child(dir.path(), "getdents64", Some((Fault::NoSpace, 1)), Some(&unreadable));
+    assert!(succeeded && trace.contains("(INJECTED)"), "{trace}");
+    assert!(is_restored_and_unshared(&host));
 }
 
 #[test]
