@@ -2,20 +2,28 @@
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_core::command::{CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
-use blixard_core::limits;
 use blixard_core::manifest::{Manifest, ManifestError};
 use blixard_core::types::Level;
+use blixard_core::{limits, untrusted};
 use blixard_host::fence;
-use blixard_proto::api::Problem;
+use blixard_proto::api::{ListManifestsReply, ListManifestsRequest, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::rpc::Rpc;
 use blixard_sys::{input, memory};
 use tokio::sync::watch;
 
+use crate::api::handlers::instance::call_server;
 use crate::config::{Config, ManifestFile};
 use crate::manifest_upload::{EncodedManifest, Submission};
+
+/// How often a host checks whether its refused manifest has become current.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A parse error may quote the file.
+const MAX_REASON_BYTES: usize = 1024;
 
 /// Why a host's manifest could not be offered.
 #[derive(Debug, thiserror::Error)]
@@ -61,17 +69,35 @@ pub async fn run(handle: Handle, config: Config, trigger: OfferTrigger, problems
         format!("the manifest of {host} was refused: {reason}"),
         format!("correct its configuration, or remove the cause and run `systemctl reload blixard` on {host}"),
     )]);
-    let mut changes = handle.changes();
-    while matches!(current_manifest_index(&handle, &hash), Ok(None)) && changes.changed().await.is_ok() {}
+    let Some(hash) = hash else { return };
+    while current_hash(&handle).await.as_ref() != Some(&hash) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     problems.send_replace(Vec::new());
 }
 
 struct Refused {
-    hash: String,
+    /// `None` if the file is unreadable or invalid.
+    hash: Option<String>,
     reason: String,
 }
 
-/// Offers the manifest, retrying until the cluster responds. An invalid manifest is logged and skipped.
+/// Returns the hash of the current manifest. A worker's state has no manifests, so it asks a server.
+async fn current_hash(handle: &Handle) -> Option<String> {
+    if let Some(hash) = handle.read(|state, _| Some(state.manifests().last_key_value()?.1.hash)).ok()? {
+        return Some(hash.to_string());
+    }
+    for server in handle.servers() {
+        let reply =
+            call_server(handle, server, Rpc::ListManifests, &ListManifestsRequest::default(), POLL_INTERVAL).await;
+        if let Ok(ListManifestsReply { mut heads, .. }) = reply {
+            return heads.pop().map(|head| head.hash);
+        }
+    }
+    None
+}
+
+/// Offers the manifest, retrying until the cluster responds.
 async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Option<Refused> {
     // An earlier offer may have been aborted while it waited for a feature level.
     handle.set_awaited_level(None);
@@ -85,8 +111,9 @@ async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: Off
     let declared = match reading.await.expect("reading a manifest does not panic") {
         Ok(read) => read,
         Err(error) => {
-            tracing::error!(error = blixard_sys::error_chain(&error), "cannot submit the manifest");
-            return None;
+            let error = blixard_sys::error_chain(&error);
+            tracing::error!(error, "cannot submit the manifest");
+            return Some(Refused { hash: None, reason: untrusted::abbreviate(&error, MAX_REASON_BYTES) });
         }
     };
     let hash = declared.manifest.hash;
@@ -101,7 +128,7 @@ async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: Off
             Ok(CommandResponse { index, reply }) => {
                 if let Some(reason) = reply.refusal() {
                     tracing::error!(manifest = hash.short(), error = reason.one_line(), "the manifest was refused");
-                    refused = Some(Refused { hash: hash.to_string(), reason: reason.one_line() });
+                    refused = Some(Refused { hash: Some(hash.to_string()), reason: reason.one_line() });
                     break 0;
                 }
                 tracing::info!(manifest = hash.short(), ?reply, "submitted the manifest");

@@ -86,20 +86,26 @@ async fn an_authoritative_host_reapplies_an_old_manifest_on_reload_but_not_at_bo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_invalid_host_manifest_changes_nothing_and_the_next_valid_one_is_applied() {
+async fn an_invalid_host_manifest_is_reported_and_the_next_valid_one_is_applied() {
     let hosts = Host::uninitialised(["alpha"]);
     write_host_manifest(&hosts[0], "a");
     let [agent] = start(&hosts).await;
     wait_for_vms(&agent, &["a"], 0).await;
     std::fs::write(hosts[0].manifest(), r#"{ "version": 1, "vms": { "b": { "runers": [] } } }"#).unwrap();
     agent.send(Control::Reload).await;
+    let wait_for_problem = async |text| {
+        agent.wait_for_status(text, |status| status.problems.iter().any(|problem| problem.contains(text))).await;
+    };
+    wait_for_problem("runers").await;
     wait_for_vms(&agent, &["a"], 0).await;
     std::fs::remove_file(hosts[0].manifest()).unwrap();
     agent.send(Control::Reload).await;
+    wait_for_problem("cannot read the manifest").await;
     wait_for_vms(&agent, &["a"], 0).await;
     write_host_manifest(&hosts[0], "c");
     agent.send(Control::Reload).await;
     wait_for_vms(&agent, &["c"], 0).await;
+    agent.wait_until_healthy().await;
     wait_for("the units to follow", async || {
         let running: Vec<_> = hosts[0].units.state().observed.vms.keys().map(ToString::to_string).collect();
         if running == ["c-0"] { Ok(()) } else { Err(format!("{running:?}")) }

@@ -5,7 +5,8 @@ use blixard_proto::api::{Presence, PutVmRequest, RemoveVmRequest, SetVmRunningRe
 use blixard_testkit::agents::{Agent, Api, Host, manifest, runner, wait_for};
 use tonic::Code;
 
-use super::{apply, assert_no_vm_runs_twice, instance, start, wait_for_running};
+use super::tokens::{create_token, with_token};
+use super::{apply, assert_no_vm_runs_twice, instance, start, wait_for_running, wait_for_servers};
 
 fn scratch(must: Presence) -> PutVmRequest {
     let json = format!(
@@ -132,15 +133,23 @@ async fn a_refused_manifest_of_a_host_is_a_problem_until_it_is_corrected_or_appl
     let hosts = Host::uninitialised(["alpha"]);
     std::fs::write(hosts[0].manifest(), manifest(&[])).unwrap();
     let [agent] = start(&hosts).await;
+    let [mut worker] = with_token(["beta"], &hosts[0], &create_token(&agent).await.token);
+    worker.role = "worker";
+    std::fs::write(worker.manifest(), manifest(&[])).unwrap();
+    let other = worker.start();
+    wait_for_servers(&other, 1, 2).await;
     agent.client().await.put_vm(scratch(Presence::Absent)).await.unwrap();
-    let is_refused = |status: &StatusReply| status.problem_details.iter().any(|one| one.code == "manifest-refused");
-    for (vm, expected) in [("scratch", true), ("web", false), ("scratch", true)] {
-        std::fs::write(hosts[0].manifest(), manifest(&[(vm, "")])).unwrap();
-        agent.send(Control::Reload).await;
-        agent.wait_for_status("the outcome of the offer", |status| is_refused(status) == expected).await;
+    let refusals =
+        |status: &StatusReply| status.problem_details.iter().filter(|one| one.code == "manifest-refused").count();
+    for (vm, expected) in [("scratch", 2), ("web", 0), ("scratch", 2)] {
+        for (host, agent) in [(&hosts[0], &agent), (&worker, &other)] {
+            std::fs::write(host.manifest(), manifest(&[(vm, "")])).unwrap();
+            agent.send(Control::Reload).await;
+        }
+        agent.wait_for_status("the outcome of the offers", |status| refusals(status) == expected).await;
     }
     agent.client().await.remove_vm(RemoveVmRequest { name: "scratch".to_owned() }).await.unwrap();
     agent.wait_for_status("the removal", |status| instance(status, "scratch-0").is_none()).await;
     apply(&agent, manifest(&[("scratch", "")])).await.unwrap();
-    agent.wait_for_status("the end of the problem", |status| !is_refused(status)).await;
+    agent.wait_for_status("the end of the problems", |status| refusals(status) == 0).await;
 }
