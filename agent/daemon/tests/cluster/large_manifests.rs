@@ -12,6 +12,7 @@ use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 
 use super::events::history;
+use super::quorum::assert_outcome_unknown;
 use super::{apply, cluster, start, wait_for_running};
 
 /// Returns a manifest of about `mib` MiB. Only the VM `name` fits on a host.
@@ -28,6 +29,15 @@ fn large(mib: usize, name: &str) -> Vec<u8> {
 async fn wait_for_vm(agent: &Agent, name: &str) -> proto::StatusReply {
     let runs = |vm: &proto::Instance| vm.vm == name && vm.state == "running";
     agent.wait_for_status(name, |status| status.instances.iter().any(runs)).await
+}
+
+/// Waits until a change has started the VM `name`. A large manifest is applied at a low priority, so on a busy machine
+/// the response may say that the outcome is not known yet.
+async fn wait_for_change<T>(agent: &Agent, response: Result<T, tonic::Status>, name: &str) {
+    if let Err(error) = response {
+        assert_outcome_unknown(&error);
+    }
+    wait_for_vm(agent, name).await;
 }
 
 /// Returns the bytes of all parts in a log.
@@ -60,8 +70,7 @@ async fn hosts_that_declare_a_large_manifest_at_once_send_it_once_and_then_only_
         wait_for_vm(&agents[0], name).await;
     }
     let request = proto::RollBackManifestRequest { from: "a test".to_owned() };
-    agents[1].client().await.roll_back_manifest(request).await.unwrap();
-    wait_for_vm(&agents[0], "first").await;
+    wait_for_change(&agents[0], agents[1].client().await.roll_back_manifest(request).await, "first").await;
     for agent in agents {
         agent.stop().await;
     }
@@ -111,8 +120,7 @@ async fn a_large_pending_manifest_survives_a_restart_and_is_compared_only_on_req
     let listed = client.list_manifests(proto::ListManifestsRequest::default()).await.unwrap().into_inner();
     let diff = &listed.held[0].diff;
     assert_eq!([&diff[0], &diff[100]], ["start filler0-0: new instance", "and 13 more"]);
-    client.accept_manifest(proto::AcceptManifestRequest::default()).await.unwrap();
-    wait_for_vm(&agent, "web").await;
+    wait_for_change(&agent, client.accept_manifest(proto::AcceptManifestRequest::default()).await, "web").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,7 +128,7 @@ async fn an_older_cluster_accepts_what_fits_in_one_entry_and_names_the_upgrade_f
     let mut hosts = Host::uninitialised(["alpha"]);
     hosts[0].traits.max_level = Level(6);
     let [agent] = start(&hosts).await;
-    apply(&agent, large(3, "web")).await.unwrap();
+    wait_for_change(&agent, apply(&agent, large(3, "web")).await, "web").await;
     let refused = apply(&agent, large(5, "db")).await.unwrap_err();
     assert!(refused.message().contains("requires feature level 7"), "{refused}");
     assert_eq!(cluster(&wait_for_vm(&agent, "web").await).feature_level, 6);

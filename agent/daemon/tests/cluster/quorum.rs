@@ -114,7 +114,7 @@ pub async fn leader_without_followers() -> ([Host; 3], usize, Agent, PendingAppl
 }
 
 #[track_caller]
-fn assert_outcome_unknown(error: &tonic::Status) {
+pub fn assert_outcome_unknown(error: &tonic::Status) {
     assert_eq!(error.code(), Code::DeadlineExceeded, "{error}");
     assert!(error.message().contains("the outcome is unknown"), "{error}");
 }
