@@ -60,12 +60,22 @@ def main() -> None:
         host.say("copying its system")
         uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", "check its free disk space")
         nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
+    install(systems, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
+    if arguments.boot:
+        print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
+    else:
+        report(hosts, errors_of(status), arguments.timeout)
+
+
+def install(systems: dict[Host, str], *, is_for_next_boot: bool, timeout: int) -> None:
+    """Installs the systems in order, and stops at the first failure."""
+    hosts = list(systems)
     for host, system in systems.items():
-        if not arguments.boot:
+        if not is_for_next_boot:
             # It may have had another name, or its own agent may still be down from a failed deployment.
             was_member = has_quorum(read_status(host)) or any(has_members(read_status(other), [host]) for other in hosts)
-            switch(host, system, arguments.timeout)
-            if was_member and not has_quorum(wait_for_status(host, has_quorum, arguments.timeout)):
+            switch(host, system, timeout)
+            if was_member and not has_quorum(wait_for_status(host, has_quorum, timeout)):
                 raise agent_failure(host, "has not rejoined the cluster, and its boot default is unchanged")
             # The first host has run the new agent the longest.
             for switched in dict.fromkeys([hosts[0], host]):
@@ -73,10 +83,6 @@ def main() -> None:
                     raise agent_failure(switched, f"is not running, so the boot default of {host.name} is unchanged")
         host.run("make the system its boot default",
                  f"nix-env --profile /nix/var/nix/profiles/system --set {system}; {system}/bin/switch-to-configuration boot")
-    if arguments.boot:
-        print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
-    else:
-        report(hosts, errors_of(status), arguments.timeout)
 
 
 def lock_flake() -> None:
