@@ -5,10 +5,11 @@ let
   cfg = config.services.blixard;
   inherit (cfg) settings;
   inherit (import ../lib/ranges.nix { inherit lib; }) plainAddresses;
-  after = separator: text: lib.last (lib.splitString separator text);
 
+  # Not the gateways, because a VM may be the router.
   hostAddresses = plainAddresses (
-    map (after "@") settings.cluster.servers ++ lib.remove null [ settings.node.address ]
+    map (server: lib.last (lib.splitString "@" server)) settings.cluster.servers
+    ++ lib.remove null [ settings.node.address ]
   );
   addresses = lib.partition (claim: claim.isDeclared) (
     filter (claim: elem claim.ip hostAddresses) cfg.rendered.claims.addresses or [ ]
@@ -18,11 +19,7 @@ let
     Give the VM another one.
   '';
 
-  hostPorts = [
-    (lib.toInt (after ":" settings.node.listen))
-    settings.relay.port
-  ]
-  ++ lib.optionals (config.services.openssh.enable or false) config.services.openssh.ports;
+  hostPorts = lib.concatLists (lib.attrValues (import ../lib/host-ports.nix { inherit lib; } config));
   ports = filter (
     claim:
     claim.protocol == "tcp"

@@ -11,27 +11,14 @@
 let
   inherit (lib) optional;
   cfg = config.services.blixard;
-  inherit (config.services) openssh;
   inherit (config.networking) firewall;
 
-  portOf = listen: lib.toInt (lib.last (lib.splitString ":" listen));
   opened = key: lib.concatMap (rules: rules.${key}) ([ firewall ] ++ lib.attrValues otherInterfaces);
   # Nothing is published on the links of private networks.
   otherInterfaces = lib.filterAttrs (name: _: !lib.hasPrefix "bx-" name) firewall.interfaces;
   # The ports of each protocol, by what uses them.
   used = {
-    tcp = {
-      "the agent listens on it" = map portOf (
-        lib.remove null (
-          map (table: cfg.settings.${table}.listen or null) [
-            "node"
-            "web"
-            "metrics"
-          ]
-        )
-      );
-      "the relay listens on it" = [ cfg.settings.relay.port ];
-      "OpenSSH listens on it" = lib.optionals openssh.enable openssh.ports;
+    tcp = import ../lib/host-ports.nix { inherit lib; } config // {
       "the firewall opens it for a program of the host" = opened "allowedTCPPorts";
     };
     udp = {

@@ -86,6 +86,11 @@ in
     vm.config = forward 7424 "1";
     warned = "forwards port 7424";
   };
+  "the port of the metrics" = {
+    vm.config = forward 9100 "1";
+    host.services.blixard.settings.metrics.listen = "[::]:9100";
+    warned = "forwards port 9100";
+  };
   "one host port" = forwarding // {
     warned = "both use port 8080/tcp";
   };
