@@ -1,6 +1,7 @@
 """Tests how many scenarios run at once, and the command that repeats one."""
 
 import itertools
+import os
 import threading
 import unittest
 from unittest import mock
@@ -40,6 +41,11 @@ class Admission(unittest.TestCase):
 
     def test_an_idle_machine_runs_more_up_to_the_limit(self) -> None:
         self.assertEqual(most_at_once(1), together.MAX_RUNNING)
+
+    def test_work_at_a_low_priority_is_not_idle_time(self) -> None:
+        stat = "".join(f"cpu{number} 500 500 500 0 0\n" for number in os.sched_getaffinity(0))
+        with mock.patch("together.Path.read_text", return_value=stat):
+            self.assertEqual(together._idle_seconds(), 0)
 
 
 class Repeat(unittest.TestCase):

@@ -65,10 +65,13 @@ def run_side_by_side(claims: list[str], run: Callable[[str], Result],
 
 
 def _idle_seconds() -> float:
-    """Returns for how long the average CPU has been idle since boot, or has run work that yields to the hosts."""
+    """Returns for how long the average CPU has been idle since boot.
+
+    Work at a low priority does not count. It yields only within its own session or cgroup, and so not to the hosts.
+    """
     rows = (line.split() for line in Path("/proc/stat").read_text().splitlines() if line.startswith("cpu"))
     own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
-    ticks = sum(int(nice) + int(idle) for name, _, nice, _, idle, *_ in rows if name in own)
+    ticks = sum(int(idle) for name, _, _, _, idle, *_ in rows if name in own)
     return ticks / os.sysconf("SC_CLK_TCK") / CPUS
 
 
