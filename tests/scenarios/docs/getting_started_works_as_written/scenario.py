@@ -115,9 +115,10 @@ def secrets():
 def run(commands):
     """Runs a block of commands in the reader's directory. Returns whether it succeeded, and its output."""
     variables = {"PATH": f"{computer}/bin:{os.environ['PATH']}", "BLIXARD_FLAKE": f"git+file://{TESTS.parent}"}
+    # A deployment waits for each host in turn.
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", commands], cwd=computer, env=os.environ | variables, text=True, check=False,
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=MAX_WAIT,
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=len(hosts) * MAX_WAIT,
     )
     return [done.returncode, done.stdout]
 

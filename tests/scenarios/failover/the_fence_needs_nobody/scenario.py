@@ -112,7 +112,8 @@ def wait_until_all_is_over(by):
 with subtest("a fence runs, and nothing starts before it is armed"):
     start_all()
     alpha.wait_for_unit("blixard-fence.service")
-    alpha.succeed("systemctl stop blixard.service")
+    # The agent may already have armed the fence.
+    alpha.succeed("systemctl stop blixard.service", "systemctl restart blixard-fence.service")
     alpha.copy_from_host(str(example("ask_fence")), "/usr/local/bin/ask-fence")
     alpha.succeed(f"mkdir -p {RUNNER}/bin /run/blixard/vms")
     for program, text in [("microvm-run", TICKING), ("microvm-shutdown", SHUTDOWN)]:
