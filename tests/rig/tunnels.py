@@ -15,6 +15,18 @@ ExecStartPre=/usr/sbin/sysctl -q net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filt
 ExecStart=/usr/bin/wireguard-go blixard0
 Restart=always
 """
+# Unlike the kernel, wireguard-go reopens its socket for an unchanged port, and so loses packets. `syncconf` always sets the
+# port. Unless a peer must be removed, `addconf` does the same without it.
+WG = """#!/bin/sh
+PATH=/usr/bin
+[ "$1" = syncconf ] || exec wg.real "$@"
+config=$(cat "$3")
+command=addconf filter=/^ListenPort/d
+for current in "ListenPort=$(wg.real show "$2" listen-port)" $(wg.real show "$2" peers); do
+  case $config in *"$current"*) ;; *) command=syncconf filter= ;; esac
+done
+echo "$config" | sed "$filter" | wg.real $command "$2" /dev/stdin
+"""
 DEPENDENCIES = "[Unit]\nWants=wireguard.service systemd-resolved.service\nAfter=wireguard.service systemd-resolved.service\n"
 
 
@@ -24,6 +36,8 @@ def prepare(hosts: Iterable[Host]) -> None:
         units = host.root / "etc/systemd/system"
         put(units / "wireguard.service", WIREGUARD)
         put(units / "blixard-taps.service.d/tunnel.conf", DEPENDENCIES)
+        (host.root / "usr/bin/wg").rename(host.root / "usr/bin/wg.real")
+        put(host.root / "usr/bin/wg", WG, 0o755)
         (units / "systemd-resolved.service").unlink()
         (host.root / "etc/resolv.conf").unlink(missing_ok=True)
         put(host.root / "etc/resolv.conf", "nameserver 127.0.0.53\n")
