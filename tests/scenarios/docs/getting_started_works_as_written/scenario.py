@@ -13,8 +13,6 @@ import tunnels
 from image import put
 from install import TESTS
 
-# Its deployments make hundreds of SSH logins.
-time_limit(480)
 HERE = TESTS / "scenarios/docs/getting_started_works_as_written"
 TEMPLATE = TESTS.parent / "hosts"
 # The rig's subnet differs from the one in the docs.

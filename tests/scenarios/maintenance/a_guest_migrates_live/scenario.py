@@ -4,7 +4,6 @@ import threading
 
 from ledger import NetworkLedger
 
-time_limit(400)
 hosts = [alpha, beta, gamma]
 
 
