@@ -22,6 +22,7 @@ builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
 // import ./examples.nix arguments
 // import ./guests.nix arguments
 // import ../released/runners.nix arguments
+// import ../released/template.nix arguments
 // {
   networks = pkgs.callPackage ./networks.nix { };
   placement = pkgs.callPackage ./placement.nix { };

@@ -10,18 +10,7 @@
 let
   inherit (lib) hasInfix;
   filledIn = import ../scenarios/docs/getting_started_works_as_written/files.nix;
-
-  nixpkgs = {
-    legacyPackages.x86_64-linux = import pkgs.path { system = "x86_64-linux"; };
-    lib = lib // {
-      nixosSystem = import (pkgs.path + "/nixos/lib/eval-config.nix");
-    };
-  };
-  blixard = (import ../../flake.nix).outputs {
-    inherit nixpkgs;
-    self = blixard;
-    microvm.outPath = microvm;
-  };
+  inputs = import ./template-inputs.nix { inherit lib microvm pkgs; };
 
   # The examples with these words belong elsewhere.
   exceptions = [
@@ -78,7 +67,7 @@ let
     let
       target = if isOfCluster text then "vms.nix" else "host.nix";
       hosts = import ../../hosts/cluster.nix {
-        inputs = { inherit blixard nixpkgs; };
+        inherit inputs;
         file = name: if name == target then pastedInto name text else filledIn name;
       };
       inherit (hosts.alpha) config;

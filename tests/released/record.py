@@ -7,7 +7,13 @@ import os
 import shutil
 from pathlib import Path
 
+import rendered_files
+import services
+import tunnels
+from frames import arp
+from image_vms import edited, image_manifest, write
 from machine import Machine
+from stand_ins import StandIn
 
 OUTPUT = Path(os.environ["BLIXARD_FIXTURES"])
 DATA = "/var/lib/blixard"
@@ -19,6 +25,22 @@ def export(host: Machine, command: str) -> None:
     """Runs a command in an empty directory of the host, and copies what it leaves there."""
     host.succeed(f"rm -rf /export && mkdir /export && cd /export && {command}")
     shutil.copytree(host.root / "export", OUTPUT, dirs_exist_ok=True)
+
+
+def export_run_directory(host: Machine, name: str) -> None:
+    """Copies the files that the host's processes exchange, without keys."""
+    files = "find vms relay network network-status.json -type f ! -name '*.login' ! -name identity.json"
+    export(host, f"mkdir -p run/{name} && cd /run/blixard && cp --parents $({files}) /export/run/{name}")
+
+
+def enable_private_networks() -> None:
+    """Gives the hosts the units that `tunnel.enable` renders, before they boot."""
+    rendered = rendered_files.load("a_floating_address_has_one_holder")
+    for host in hosts:
+        for name, text in rendered[host.name].units.items():
+            (host.root / "etc/systemd/system" / name).write_text(text)
+    tunnels.prepare(hosts)
+    services.prepare(hosts)
 
 
 def runner(name: str, script: str = "true") -> str:
@@ -36,13 +58,27 @@ def fill_volume(host: Machine, letter: str, mib: int) -> None:
     host.succeed("blixard vm start mail --wait")
 
 
+def update_qemu(images: dict[str, object], name: str) -> None:
+    """Gives the runners of these disk images another path of QEMU, as an update of nixpkgs does."""
+    qemu = "/usr/bin/qemu-system-x86_64"
+    for host in hosts:
+        host.succeed(f"ln -s {qemu} /srv/qemu-system-{name}")
+    wanted["vms"] |= edited(hosts, images, f"s|{qemu}|/srv/qemu-system-{name}|")["vms"]
+    apply(alpha, wanted)
+    wait_for("the update", lambda: row(status(alpha)["updates"], "vm", "seeded"), lambda update: not update)
+    wait_for_problem(alpha, "hypervisor-outdated")
+    wait_until_in_sync(hosts, "seeded-0")
+
+
 with subtest("VMs, tasks, users and refusals"):
     for host in hosts:
         config = host.root / "etc/blixard/config.toml"
         text = config.read_text().replace("[resources]\n", "[resources]\ncpu_overcommit = 4\n")
+        text = text.replace("memory_mib = 2048", "memory_mib = 4096")
         # Nothing listens there, so the messages stay in the queue.
         hook = 'delay_seconds = 0\n[notifications.targets.hook.webhook]\nurl = "http://127.0.0.1:1/"'
         config.write_text(f"{text}\n[relay]\nbandwidth_mib = 2\n[notifications]\n{hook}\n")
+    enable_private_networks()
     start_all()
     wait_for_cluster(hosts)
     # An image counts as a volume once it has been written to.
@@ -96,9 +132,8 @@ with subtest("a volume, its snapshot and its backup"):
 with subtest("the run directories during a live migration"):
     alpha.succeed(f"blixard vm move mail-0 --to {target.name} --live --bandwidth-mib 8 --no-wait")
     source.wait_until_succeeds("grep -q sent_bytes /run/blixard/relay/migrations/mail-0.json", timeout=MAX_WAIT)
-    for name, host in {"source": source, "target": target}.items():
-        files = "find vms relay -type f ! -name '*.login' ! -name identity.json"
-        export(host, f"mkdir -p run/{name} && cd /run/blixard && cp --parents $({files}) /export/run/{name}")
+    export_run_directory(source, "source")
+    export_run_directory(target, "target")
     wait_for_vm([target], "mail-0")
     wait_for_no_migration(hosts, "mail-0")
     primary, standby = wait_until_in_sync(hosts, "mail-0")
@@ -114,6 +149,47 @@ with subtest("a standby copy in the middle of a resync"):
     standby.succeed("systemctl kill --signal=STOP blixard-relay.service", f"test -d {DATA}/vms/.standby/mail-0/undo")
     export(standby, f"tar -cSzf standby.tar.gz -C {DATA} vms/.standby")
     standby.succeed("systemctl kill --signal=CONT blixard-relay.service")
+    wait_until_in_sync(hosts, "mail-0")
+
+with subtest("a disk image that cannot boot, its migration to another QEMU, and an equivalent runner"):
+    for host in hosts:
+        write(host, "/srv/disk", b"no boot loader")
+        host.succeed("truncate -s 2M /srv/disk")
+    images = image_manifest(hosts, {"seeded": "/srv/disk"})
+    wanted["networks"] = images["networks"]
+    wanted["vms"] |= images["vms"]
+    apply(alpha, wanted)
+    source, target = wait_until_in_sync(hosts, "seeded-0")
+    update_qemu(images, "second")
+    alpha.succeed("blixard vm move --outdated", timeout=MAX_WAIT)
+    wait_for_no_migration(hosts, "seeded-0")
+    update_qemu(images, "third")
+    target.wait_for_file("/run/blixard/vms/seeded-0.image-faults", timeout=MAX_WAIT)
+    export_run_directory(target, "image")
+
+with subtest("a private network, a service, firewalls and anti-spoofing"):
+    shop = StandIn(hosts, "shop", "backend", host="alpha")
+    client = StandIn(hosts, "client", "backend", host="beta")
+    router = StandIn(hosts, "router", "default", host="alpha", router=True)
+    wanted["vms"] |= {guest.name: guest.spec for guest in [shop, client, router]}
+    ports = [{"address": services.FLOATING, "port": 80, "guestPort": 80}, {"port": 8053, "guestPort": 53, "protocol": "udp"}]
+    inbound = [{"peers": ["client", "@hosts", "192.0.2.0/24"], "except": ["192.0.2.9"], "tcp": [80, "90-99"], "icmp": True}]
+    exempt = {name: {"exempt": True} for name in wanted["vms"] if name != "client"}
+    wanted |= {
+        "privateNetworks": {"backend": {"subnet": "10.80.0.0/24"}},
+        "antiSpoofing": {"default": ["192.168.1.254"]},
+        "services": {"shop": {"network": "backend", "internal": True, "publish": ports}},
+        "firewalls": exempt | {"shop": {"inbound": inbound, "outbound": [{"peers": ["@internet"], "udp": [123]}]}},
+        "defaultDeny": {"inbound": True},
+    }
+    apply(alpha, wanted)
+    wait_for_state(alpha, "router-0", "running")
+    wait_for_state(alpha, "client-0", "running")
+    shop.boot(alpha, wait_for_state(alpha, "shop-0", "running")["addresses"][0])
+    shop.send([arp(shop.mac, "10.80.0.99")])
+    alpha.wait_until_succeeds("""grep -qF '"attempts":[{' /run/blixard/network-status.json""", timeout=MAX_WAIT)
+    wait_for("the floating address", lambda: any(services.FLOATING in host.succeed("ip address") for host in hosts), bool)
+    export_run_directory(alpha, "network")
     wait_until_in_sync(hosts, "mail-0")
 
 with subtest("a killed server, a backup and a stopped server"):

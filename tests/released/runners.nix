@@ -1,4 +1,4 @@
-# Checks that fail if a guest gets another runner or manifest than in the release with feature level 8, unless the upgrade
+# Checks that fail if a guest gets another runner or manifest than in the release with feature level 9, unless the upgrade
 # notes announce that: an upgrade would restart it. Each guest has a check of its own, which limits the memory to evaluate one.
 #
 # A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's modules.
@@ -11,7 +11,7 @@
   microvm,
 }:
 let
-  released = ../../agent/tests/released/8/module;
+  released = ../../agent/tests/released/9/module;
   tap = id: mac: {
     type = "tap";
     inherit id mac;
@@ -90,6 +90,32 @@ let
         cloudInit.runcmd = [ "true" ];
       };
     };
+    private = {
+      network = "backend";
+      hypervisor = "cloud-hypervisor";
+      service.enable = true;
+      service.publish = [ { port = 80; } ];
+      firewall.allow = [ { from = [ "gateway" ]; } ];
+      config.imports = [ (modules + "/guest.nix") ];
+    };
+    gateway = {
+      network = "backend";
+      router = true;
+      service.enable = true;
+      vcpus = 2;
+      cpuModel = "x86-64-v2";
+      memoryMiB = 512;
+      image = {
+        source = builtins.toFile "gateway.raw" "";
+        sizeMiB = 1024;
+        sectorSize = 4096;
+        cloudInit = { };
+        interfaces = [ { addresses = [ "192.168.1.221/24" ]; } ];
+        usb = [ { id = "0403:6001"; } ];
+        vhostNet = true;
+        netQueues = 2;
+      };
+    };
   };
 
   # The expected manifest is the same on every builder.
@@ -103,6 +129,7 @@ let
         enable = true;
         settings.cluster.servers = [ "alpha@192.168.1.1:7420" ];
         networks.default.addresses = [ "192.168.1.200-192.168.1.220/24" ];
+        networks.backend.private.subnet = "10.80.0.0/24";
         scheduling.preemption = true;
         vms = lib.mapAttrs (_: vm: vm // { pkgs = guestPkgs; }) (vms modules);
       };
@@ -136,7 +163,7 @@ let
       runCommand "released-runners-${name}" { } "touch $out"
     else
       throw ''
-        The unchanged guest ${name} gets other runners than in the release with feature level 8.
+        The unchanged guest ${name} gets other runners than in the release with feature level 9.
         Make the change depend on a new option.
       '';
 in
@@ -147,7 +174,7 @@ lib.mapAttrs' (name: _: lib.nameValuePair "released-runners-${name}" (checkRunne
       throw (lib.concatMapStrings (assertion: assertion.message) failed)
     else if withoutRunners != lib.importJSON (released + "/guests.json") then
       throw ''
-        Unchanged guests get another manifest than in the release with feature level 8:
+        Unchanged guests get another manifest than in the release with feature level 9:
         ${builtins.toJSON withoutRunners}
       ''
     else

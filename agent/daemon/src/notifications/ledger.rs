@@ -171,10 +171,12 @@ mod tests {
     /// An unreadable ledger is replaced with an empty one, so nothing else would show a changed format.
     #[test]
     fn a_released_ledger_keeps_its_incidents_and_its_queue() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/8/notifications.json");
-        let ledger: Ledger = run_dir::read(path.as_ref()).unwrap().unwrap();
-        assert_eq!(ledger.incidents[0].main.key.code, "no-leader");
-        assert_eq!(ledger.queued_for("hook").next().unwrap().id, ledger.incidents[0].id);
+        for level in [8, 9] {
+            let path = format!("{}/../tests/released/{level}/notifications.json", env!("CARGO_MANIFEST_DIR"));
+            let ledger: Ledger = run_dir::read(path.as_ref()).unwrap().unwrap();
+            assert_eq!(ledger.incidents[0].main.key.code, "no-leader");
+            assert_eq!(ledger.queued_for("hook").next().unwrap().id, ledger.incidents[0].id);
+        }
     }
 
     #[tokio::test]

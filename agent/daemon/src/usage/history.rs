@@ -138,15 +138,17 @@ mod tests {
     /// An unreadable slot counts as a gap, so nothing else would show a changed format.
     #[test]
     fn the_samples_of_a_released_file_are_read_and_keep_their_slots() {
-        let released = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/8/usage"));
-        let samples = DETAILED.read(released, 0..u64::MAX);
-        assert!(
-            samples.iter().any(|sample| sample.cpus < Some(64.0) && sample.memory_bytes > Some(1e8)),
-            "{samples:?}"
-        );
-        let written = tempfile::NamedTempFile::new().unwrap();
-        samples.iter().try_for_each(|sample| DETAILED.write(written.path(), sample)).unwrap();
-        assert!(fs::read(&written).unwrap() == fs::read(released).unwrap());
+        for level in [8, 9] {
+            let released = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/released/{level}/usage"));
+            let samples = DETAILED.read(&released, 0..u64::MAX);
+            assert!(
+                samples.iter().any(|sample| sample.cpus < Some(64.0) && sample.memory_bytes > Some(1e8)),
+                "{samples:?}"
+            );
+            let written = tempfile::NamedTempFile::new().unwrap();
+            samples.iter().try_for_each(|sample| DETAILED.write(written.path(), sample)).unwrap();
+            assert!(fs::read(&written).unwrap() == fs::read(released).unwrap());
+        }
     }
 
     #[test]

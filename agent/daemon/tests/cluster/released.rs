@@ -1,6 +1,7 @@
 //! Compatibility with data from released versions: all of it opens, and replaying a log yields the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
@@ -53,6 +54,11 @@ fn level_7_release() -> PathBuf {
 /// Returns the fixture directory of the release with feature level 8.
 fn level_8_release() -> PathBuf {
     Path::new(RELEASES).join("8")
+}
+
+/// Returns the fixture directory of the release with feature level 9.
+fn level_9_release() -> PathBuf {
+    Path::new(RELEASES).join("9")
 }
 
 /// Returns an uninitialised host with the fixture cluster's secret.
@@ -207,22 +213,38 @@ fn assert_level_6_state(state: &State) {
 /// Asserts that the state has everything that `tests/released/record.py` created with feature level 7.
 fn assert_level_7_state(state: &State) {
     assert_eq!(state.level(), Some(Level(7)));
-    assert_recorded_state(state, &level_7_release());
+    assert_recorded_state(state, &level_7_release(), &[]);
 }
 
 /// The same for feature level 8, with which the script also uses that level's features.
 fn assert_level_8_state(state: &State) {
     assert_eq!(state.level(), Some(Level(8)));
-    assert_recorded_state(state, &level_8_release());
+    assert_recorded_state(state, &level_8_release(), &[]);
     let mail = state.vm(&"mail".parse().unwrap()).unwrap();
     assert_eq!(mail.spec.disk_limits.iops, NonZeroU32::new(5000));
     assert_eq!(state.users()[&"tenant".parse().unwrap()].vms, ["web".parse().unwrap()].into());
     assert_eq!(state.instances()[&"mail-0".parse().unwrap()].fencing().suspensions, 1);
 }
 
-fn assert_recorded_state(state: &State, release: &Path) {
+/// The same for feature level 9, with a private network, a service, firewalls and a disk image.
+fn assert_level_9_state(state: &State) {
+    assert_eq!(state.level(), Some(Level(9)));
+    assert_recorded_state(state, &level_9_release(), &["client-0", "router-0", "seeded-0", "shop-0"]);
+    assert_eq!(state.private_networks().len(), 1);
+    assert!(state.nodes().keys().all(|node| state.tunnel(*node).is_some()));
+    assert_eq!(state.service_address(&"shop".parse().unwrap()), Some(Ipv4Addr::new(10, 80, 0, 190)));
+    assert!(state.holders().contains_key(&Ipv4Addr::new(192, 168, 1, 80)));
+    assert_eq!(["shop", "client", "router"].map(|vm| state.has_firewall(&vm.parse().unwrap())), [true, true, false]);
+    assert!(state.vm(&"router".parse().unwrap()).unwrap().spec.router);
+    assert!(state.placement(&"seeded-0".parse().unwrap()).unwrap().equivalent_runner.is_some());
+}
+
+fn assert_recorded_state(state: &State, release: &Path, added_instances: &[&str]) {
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
-    assert_eq!(names, ["app-0", "mail-0", "solo-0", "web-0", "web-1"]);
+    let mut expected = vec!["app-0", "mail-0", "solo-0", "web-0", "web-1"];
+    expected.extend_from_slice(added_instances);
+    expected.sort_unstable();
+    assert_eq!(names, expected);
     let manifest = Manifest::parse(&std::fs::read(release.join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash(), state.current_manifest().unwrap().hash);
     assert_eq!(state.load_current_manifest(), Some(manifest));
@@ -239,10 +261,11 @@ fn assert_recorded_state(state: &State, release: &Path) {
 }
 
 #[test]
-fn servers_and_the_backups_of_levels_6_to_8_keep_all_data() {
+fn servers_and_the_backups_of_levels_6_to_9_keep_all_data() {
     recover(&level_6_release(), assert_level_6_state);
     recover(&level_7_release(), assert_level_7_state);
     recover(&level_8_release(), assert_level_8_state);
+    recover(&level_9_release(), assert_level_9_state);
 }
 
 /// Loads each server and the backup of a release as a recovery does, and checks their states.
@@ -367,6 +390,7 @@ fn two_released_servers_resume_as_a_quorum_and_stay_consistent() {
     resume_as_quorum(&level_6_release(), assert_level_6_state, "solo");
     resume_as_quorum(&level_7_release(), assert_level_7_state, "solo");
     resume_as_quorum(&level_8_release(), assert_level_8_state, "solo");
+    resume_as_quorum(&level_9_release(), assert_level_9_state, "solo");
 }
 
 /// Starts both servers of a release, checks their states, and starts a `stopped` VM.

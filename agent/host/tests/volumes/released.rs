@@ -1,15 +1,19 @@
-//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 and 8.
+//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 to 9.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use blixard_core::command::InstancePhase;
+use blixard_core::network;
 use blixard_core::types::{InstanceId, Timestamp};
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::Directory;
 use blixard_host::disk_watch::guest_io::IoRecord;
+use blixard_host::disk_watch::image::ImageFault;
+use blixard_host::net::exchange;
 use blixard_host::run_dir::{self, InstalledVm, RunDir, RunRecord};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
@@ -21,8 +25,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
 
-fn releases() -> [PathBuf; 2] {
-    ["7", "8"].map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released").join(level))
+fn releases() -> [PathBuf; 3] {
+    ["7", "8", "9"].map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released").join(level))
 }
 
 fn mail() -> InstanceId {
@@ -114,6 +118,29 @@ fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
 
 #[test]
 fn the_disk_io_of_a_released_disk_watch_service_is_read() {
-    let [.., newest] = releases();
-    assert_round_trip::<IoRecord>(&RunDir::new(newest.join("run/source")).vm_disk_io(&mail()));
+    let [_, since_level_8 @ ..] = releases();
+    for release in since_level_8 {
+        assert_round_trip::<IoRecord>(&RunDir::new(release.join("run/source")).vm_disk_io(&mail()));
+    }
+}
+
+#[test]
+fn the_released_files_of_networks_services_and_firewalls_keep_their_paths_and_fields() {
+    let [_, _, level_9] = releases();
+    let host = RunDir::new(level_9.join("run/network"));
+    assert_round_trip::<network::Directory>(&host.network_directory());
+    assert_round_trip::<exchange::Status>(&host.network_status());
+    for instance in ["router-0", "shop-0"] {
+        assert_round_trip::<InstalledVm>(&host.vm(&instance.parse().unwrap()));
+    }
+}
+
+#[test]
+fn the_released_files_of_a_guest_from_a_disk_image_keep_their_paths_and_fields() {
+    let [_, _, level_9] = releases();
+    let host = RunDir::new(level_9.join("run/image"));
+    let seeded: InstanceId = "seeded-0".parse().unwrap();
+    assert_round_trip::<InstalledVm>(&host.vm(&seeded));
+    assert_round_trip::<InstancePhase>(&host.vm_readiness(&seeded));
+    assert_round_trip::<Vec<ImageFault>>(&host.vm_image_faults(&seeded));
 }

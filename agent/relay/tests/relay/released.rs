@@ -1,4 +1,4 @@
-//! Compatibility with the relays of the releases with feature levels 7 and 8: their messages, and their copies on disk.
+//! Compatibility with the relays of the releases with feature levels 7 to 9: their messages, and their copies on disk.
 
 use std::fmt::Debug;
 use std::fs;
@@ -69,7 +69,7 @@ fn the_messages_about_volumes_keep_their_released_bytes() {
     assert_eq!(wire::MAX_PAYLOAD_BYTES, 4 << 20, "a released relay sends and accepts this much");
 }
 
-/// Level 8 has the messages of level 7, and adds this payload to responses.
+/// Levels 8 and 9 have the messages of level 7, and add this payload to responses.
 #[test]
 fn the_durability_of_a_copy_keeps_its_released_bytes() {
     let encoded = [Durability::Crashed, Durability::Synced(300)].map(|payload| postcard::to_stdvec(&payload).unwrap());
@@ -102,7 +102,7 @@ fn the_messages_of_a_migration_keep_their_released_bytes() {
 
 #[test]
 fn a_released_copy_is_restored_from_its_undo_log_and_promoted() {
-    for level in ["7", "8"] {
+    for level in ["7", "8", "9"] {
         restore_and_promote(&Path::new(RELEASES).join(level).join("standby.tar.gz"));
     }
 }
