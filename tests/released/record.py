@@ -188,8 +188,10 @@ with subtest("a private network, a service, firewalls and anti-spoofing"):
     shop.boot(alpha, wait_for_state(alpha, "shop-0", "running")["addresses"][0])
     shop.send([arp(shop.mac, "10.80.0.99")])
     alpha.wait_until_succeeds("""grep -qF '"attempts":[{' /run/blixard/network-status.json""", timeout=MAX_WAIT)
-    wait_for("the floating address", lambda: any(services.FLOATING in host.succeed("ip address") for host in hosts), bool)
     export_run_directory(alpha, "network")
+    holds = """grep -q '"held":.[^]]' /run/blixard/network-status.json"""
+    (holder,) = wait_for("the floating address", lambda: [host for host in hosts if host.execute(holds)[0] == 0], bool)
+    export(holder, "mkdir -p run/holder && cp -r /run/blixard/network /run/blixard/network-status.json run/holder")
     wait_until_in_sync(hosts, "mail-0")
 
 with subtest("a killed server, a backup and a stopped server"):

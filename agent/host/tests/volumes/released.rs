@@ -128,8 +128,11 @@ fn the_disk_io_of_a_released_disk_watch_service_is_read() {
 fn the_released_files_of_networks_services_and_firewalls_keep_their_paths_and_fields() {
     let [_, _, level_9] = releases();
     let host = RunDir::new(level_9.join("run/network"));
-    assert_round_trip::<network::Directory>(&host.network_directory());
-    assert_round_trip::<exchange::Status>(&host.network_status());
+    let holder = RunDir::new(level_9.join("run/holder"));
+    for files in [&host, &holder] {
+        assert_round_trip::<network::Directory>(&files.network_directory());
+        assert_round_trip::<exchange::Status>(&files.network_status());
+    }
     for instance in ["router-0", "shop-0"] {
         assert_round_trip::<InstalledVm>(&host.vm(&instance.parse().unwrap()));
     }
