@@ -12,6 +12,7 @@
     ./cluster/conflicts.nix
     ./host/directory-shares.nix
     ./host/disabled.nix
+    ./host/firewall-reload.nix
     ./host/firewall.nix
     ./cluster/firewalls.nix
     ./host/forwarding.nix

@@ -61,7 +61,7 @@ in
         {option}`services.blixard.settings.relay.port` in this host's firewall. Agents communicate over the first. While
         it is closed, the hosts cannot bootstrap a cluster, and this host cannot become a server. Live migrations, and
         moves and replication of volumes, require the second. With private networks, it also opens the UDP port
-        {option}`services.blixard.tunnel.port`.
+        {option}`services.blixard.tunnel.port`. These ports stay open while the firewall reloads.
       '';
     };
 

@@ -48,9 +48,6 @@ let
       networking.useDHCP
       || lib.any (interface: interface.useDHCP == true) (lib.attrValues networking.interfaces)
     );
-  # A reload of the iptables firewall drops whatever reaches the end of INPUT meanwhile. These rules stay.
-  keepAccepting =
-    rule: "ip46tables -C INPUT ${rule} -j ACCEPT 2> /dev/null || ip46tables -I INPUT ${rule} -j ACCEPT";
   isAlone = lib.length cfg.settings.cluster.servers == 1 && cfg.settings.node.address == null;
   hostAddresses = import ../lib/host-addresses.nix { inherit lib; } config;
   ofNetwork =
@@ -148,14 +145,6 @@ in
             ];
           };
         };
-        extraCommands = lib.mkIf (backend == "iptables") (
-          lib.concatLines (
-            map keepAccepting (
-              map (inner: "-i ${tunnel} -p udp --dport ${toString inner}") innerPorts
-              ++ optional cfg.openFirewall "-p udp --dport ${toString port}"
-            )
-          )
-        );
         extraForwardRules = lib.mkIf (backend == "nftables") ''iifname "${bridgeOf "*"}" accept'';
       };
 

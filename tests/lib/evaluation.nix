@@ -12,6 +12,7 @@ let
   };
 in
 builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
+  firewall-reload = ./firewall-reload.nix;
   guest-module = ./guest-module.nix;
   private-networks = ./private-networks.nix;
   vm-firewalls = ./vm-firewalls.nix;
