@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_cluster::server::RaftStatus;
+use blixard_core::firewall::Counter;
 use blixard_core::lease::margin::Margin;
+use blixard_core::manifest::Direction;
 use blixard_core::types::{NodeId, RaftId, Term, Timestamp};
 use blixard_proto::api as proto;
 
@@ -56,6 +58,16 @@ fn scrape() -> String {
     host::agent(&mut output, "alpha", Some(&own), true);
     host::usage(&mut output, "alpha", &proto::MeasureHostReply { instances, ..proto::MeasureHostReply::default() });
     host::copies(&mut output, "alpha", &[proto::RelayStatus::default()]);
+    host::suspension(
+        &mut output,
+        "alpha",
+        Some(&proto::Suspension { instances: vec!["web-0".to_owned()], ..<_>::default() }),
+    );
+    let mut network = blixard_host::net::exchange::Status::default();
+    network.connections.insert("web".parse().unwrap(), 1);
+    let counter = Counter { direction: Direction::Inbound, rule: "drop".to_owned(), id: String::new(), packets: 1 };
+    network.firewalls.counters.insert("web".parse().unwrap(), vec![counter]);
+    host::network(&mut output, "alpha", &network);
     ClusterMetrics { status, volumes: vec![volumes], losses: vec![proto::Loss::default()] }.record(&mut output);
     output.encode()
 }
