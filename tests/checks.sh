@@ -1,46 +1,60 @@
-# Sourced by tests/quick and tests/all, after needs.sh: the phases that they share, and how results are reported.
+# Sourced by tests/quick, tests/all and each of their jobs, after needs.sh: the checks that they share, and how results are
+# reported.
 
-logs=$(mktemp -d)
-trap 'rm -rf "$logs"' EXIT
-results=$logs/results
-started=$(date +%s)
+target=${CARGO_TARGET_DIR:-$PWD/target}
+tab=$(printf '\t')
+# The job that scenarios wait for, if it is queued.
+extras="builds for the scenarios"
 # Warnings fail the build only with this release, which CI uses: each new one adds lints.
 pinned_rust=1.95
 # If set, the name of the only check to run.
 only=
 
+# Starts a run, with no results and an empty queue.
+begin() {
+  scratch=$(mktemp -d)
+  trap 'rm -rf "$scratch"' EXIT
+  results=$scratch/results
+  queue=$scratch/queue
+  touch "$results" "$queue"
+  as_owner mkdir -p "$target/test-logs"
+  started=$(date +%s)
+}
+
 # report LINE: prints a result and records it for the summary.
 report() { printf '%s\n' "$1" | tee -a "$results"; }
 
-# check NAME COMMAND...: runs the command, unless another check was selected.
+# job PREREQUISITE NAME COMMAND...: prints a job for run_jobs. The command sees only exported variables.
+job() (
+  printf '%s\t' "$2" "$1" "$here/lib/job"
+  shift 2
+  IFS=$tab
+  printf '%s\n' "$*"
+)
+
+# Runs the jobs on standard input and reports each. Fails if one of them fails.
+run_jobs() {
+  python3 -B "$here/rig/jobs.py" "$target/test-logs" "$results" && return
+  grep -q '^FAILED ' "$results" || report "FAILED  the queue exited before running all jobs"
+  return 1
+}
+
+# step NAME COMMAND...: runs one job now.
+step() { job "" "$@" | run_jobs; }
+
+# check NAME COMMAND...: runs one job now, unless another check was selected.
 check() {
   [ "${only:-$1}" = "$1" ] || return 0
   step "$@"
 }
 
-# failed_rust_tests LOG: prints the tests that have failed, or were still running when their program was killed.
-failed_rust_tests() {
-  awk '/^test .* (\.\.\. FAILED|has been running for over 60 seconds)$/ { failed[$2] }
-    /^test .* \.\.\. ok$/ { delete failed[$2] }
-    END { for (name in failed) print name }' "$1"
-}
+# enqueue NAME COMMAND...: adds a job for run_queue. tests/rig/weights.py has its weight.
+enqueue() { enqueue_after "" "$@"; }
 
-# step NAME COMMAND...: runs the command. If it fails, shows its output and how to repeat it, and fails too.
-step() {
-  name=$1 log=$logs/$1
-  shift
-  began=$(date +%s)
-  if "$@" >"$log" 2>&1; then
-    report "ok      $name ($(($(date +%s) - began)) s)"
-  else
-    # The failure may be far from the end of the output.
-    report "FAILED  $name ($(($(date +%s) - began)) s)
-$(grep -n -A 8 -e ' \.\.\. FAILED$' -e ' panicked at ' -e '^[^ ]*timeout: sending signal' "$log" | head -n 100 | sed 's/^/        /')
-$(tail -n 150 "$log" | sed 's/^/        /')
-$(failed_rust_tests "$log" | sed "s/.*/repeat  tests\/all --rust '&'/" | grep . || echo "repeat  tests/all --check '$name'")"
-    return 1
-  fi
-}
+# enqueue_after PREREQUISITE NAME COMMAND...
+enqueue_after() { job "$@" >>"$queue"; }
+
+run_queue() { run_jobs <"$queue"; }
 
 skip() { [ -n "$only" ] || report "skipped $1: $2"; }
 
@@ -92,6 +106,7 @@ check_page_libraries() { install_page_libraries && python3 "$here/lib/check_vend
 
 # tsc finds the libraries' types only in a node_modules above the scripts, so it checks a copy.
 check_page_types() {
+  install_page_tools && install_page_libraries || return
   rm -rf "$page_libraries/ui" && cp -R agent/daemon/ui "$page_libraries/ui" && "$page_tools/tsc" --project "$page_libraries/ui"
 }
 
@@ -161,33 +176,51 @@ build_tests() {
   step "build and clippy" lint run_cargo build --profile test --workspace --all-targets --locked
 }
 
-# rust_tests NAME PACKAGES [TEST_OPTION...]: PACKAGES is "= PACKAGE", "!= PACKAGE", or empty for all.
-rust_tests() {
-  tests_name=$1
-  # The runner selects the packages. With cargo's own options, dependencies would get other features and be built again.
-  runner="'sh', '-c', 'if [ \${CARGO_PKG_NAME:?} $2 ]; then exec \"\$@\"; fi', 'sh'"
-  shift 2
-  # The machine's restic may be older than the tests require, so they get that of the rig's hosts.
-  restic_tools=${CARGO_TARGET_DIR:-$PWD/target}/restic
-  run_rig "$here/rig/image.py" | { read -r image && as_root install -CD "$image/root/usr/bin/restic" "$restic_tools/restic"; }
-  PATH=$restic_tools:$PATH
-  skip_root=
-  # Under sudo, run_cargo runs as the calling user.
-  [ "$(id -u)" = 0 ] && [ "${SUDO_USER:-root}" = root ] || skip_root=--skip=as_root_
-  # Most of these tests wait for agents that are nearly idle.
-  set -- -- "$@" --test-threads "$((3 * $(nproc)))" ${skip_root:+"$skip_root"}
-  if bwrap --unshare-all --ro-bind / / true 2>/dev/null; then
-    runner="$runner, '$here/lib/like_nix_builder.py'"
-  else
-    skip "a Nix builder's restrictions for the Rust tests" "this user cannot create user namespaces"
-  fi
-  check "$tests_name" run_cargo test --workspace --locked --no-fail-fast --config "target.'cfg(unix)'.runner = [$runner]" "$@"
-  [ -z "$skip_root" ] || skip "the Rust tests named as_root_*" "they mount a file system, which requires root"
+list_rust_programs() {
+  messages=$(run_cargo test --workspace --locked --no-run --message-format json-render-diagnostics) &&
+    printf '%s\n' "$messages" | python3 "$here/lib/rust_programs.py" >"$1"
 }
 
-# scenarios [NAME...]
-scenarios() {
-  run_rig "$here/rig" --together "$@" | tee -a "$results"
-  grep -q '^[0-9]* passed, ' "$results" || report "FAILED  scenarios: the rig exited before running all scenarios
+# rust_program DIRECTORY COMMAND...: runs a test program as cargo would, but without waiting for cargo's lock.
+rust_program() {
+  PATH=$(cd "$target" && pwd)/restic:$PATH
+  cd "$1" && shift && as_owner env PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}" "$@"
+}
+
+# enqueue_rust_tests [TEST_OPTION...]: adds a job for each program in which the options select a test.
+enqueue_rust_tests() {
+  step "list of the Rust tests" list_rust_programs "$scratch/programs" || return
+  # The machine's restic may be older than the tests require, so they get that of the rig's hosts.
+  run_rig "$here/rig/image.py" | { read -r image && as_root install -CD "$image/root/usr/bin/restic" "$target/restic/restic"; }
+  if [ "$(as_owner id -u)" != 0 ]; then
+    set -- "$@" --skip=as_root_
+    skip "the Rust tests named as_root_*" "they mount a file system, which requires root"
+  fi
+  runner=$here/lib/like_nix_builder.py
+  if ! bwrap --unshare-all --ro-bind / / true 2>/dev/null; then
+    runner=env
+    skip "a Nix builder's restrictions for the Rust tests" "this user cannot create user namespaces"
+  fi
+  cpus=$((($(nproc) + 1) / 2))
+  while IFS=$tab read -r name directory program; do
+    listed=$("$program" "$@" --list --format terse) && [ -z "$listed" ] && continue
+    # The tests of the core only compute. Most others wait for agents that are nearly idle.
+    case $name in
+      core/*) threads=$cpus ;;
+      *) threads=$((3 * cpus)) ;;
+    esac
+    enqueue "Rust tests of $name" rust_program "$directory" "$runner" "$program" "$@" --test-threads "$threads"
+  done <"$scratch/programs"
+}
+
+enqueue_doctests() { enqueue "Rust doctests" run_cargo test --workspace --locked --no-fail-fast --doc; }
+
+# enqueue_scenarios [NAME...]
+enqueue_scenarios() {
+  names=$(run_rig "$here/rig" --list "$@") || {
+    report "FAILED  scenarios: the rig cannot list them
 repeat  tests/all --scenarios $*"
+    return 1
+  }
+  for name in $names; do enqueue_after "$extras" "scenario $name" run_rig "$here/rig" "$name"; done
 }

@@ -10,17 +10,19 @@ as_root() {
   if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
 }
 
-# Runs cargo as the owner of the checkout, even under sudo.
-run_cargo() {
+# Runs a program as the owner of the checkout, even under sudo.
+as_owner() {
   if [ "$(id -u)" = 0 ] && [ -n "${SUDO_USER:-}" ] && [ "$SUDO_USER" != root ]; then
     home=$(getent passwd "$SUDO_USER" | cut -d: -f6)
     sudo -u "$SUDO_USER" -H env PATH="$home/.cargo/bin:$PATH" ${CARGO_TARGET_DIR:+CARGO_TARGET_DIR="$CARGO_TARGET_DIR"} \
       ${CARGO_INCREMENTAL:+CARGO_INCREMENTAL="$CARGO_INCREMENTAL"} \
-      ${RUSTC_WORKSPACE_WRAPPER:+RUSTC_WORKSPACE_WRAPPER="$RUSTC_WORKSPACE_WRAPPER"} cargo "$@"
+      ${RUSTC_WORKSPACE_WRAPPER:+RUSTC_WORKSPACE_WRAPPER="$RUSTC_WORKSPACE_WRAPPER"} "$@"
   else
-    PATH="${HOME:-/root}/.cargo/bin:$PATH" cargo "$@"
+    PATH="${HOME:-/root}/.cargo/bin:$PATH" "$@"
   fi
 }
+
+run_cargo() { as_owner cargo "$@"; }
 
 # The rig, with the agent that cargo built.
 run_rig() {
@@ -28,7 +30,7 @@ run_rig() {
   shift
   as_root env PYTHONDONTWRITEBYTECODE=1 ${CARGO_TARGET_DIR:+CARGO_TARGET_DIR="$CARGO_TARGET_DIR"} \
     ${BLIXARD_BIN:+BLIXARD_BIN="$BLIXARD_BIN"} ${BLIXARD_SLOWDOWN:+BLIXARD_SLOWDOWN="$BLIXARD_SLOWDOWN"} \
-    ${BLIXARD_SEED:+BLIXARD_SEED="$BLIXARD_SEED"} python3 "$script" "$@"
+    ${BLIXARD_SEED:+BLIXARD_SEED="$BLIXARD_SEED"} ${BLIXARD_ROUNDS:+BLIXARD_ROUNDS="$BLIXARD_ROUNDS"} python3 "$script" "$@"
 }
 
 # need PROGRAM=PACKAGE...: ensures that the programs are installed, using apt if it is available.

@@ -13,7 +13,6 @@ import ctypes
 import errno
 import json
 import os
-import resource
 import shutil
 import stat
 import subprocess
@@ -26,10 +25,9 @@ ROOT = LIB.parent.parent
 AS_ROOT = "as_root_"
 # Several times what the slowest program takes on two busy cores.
 LIMIT_SECONDS = 15 * 60
-# A program with a low priority waits for the scenarios, so that limit applies to its CPU time.
-YIELDS = os.nice(0) > 0
-WALL_SECONDS = 4 * LIMIT_SECONDS if YIELDS else LIMIT_SECONDS
-TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", str(WALL_SECONDS)]
+TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", str(LIMIT_SECONDS)]
+# bubblewrap does not wait for its own first process, so the CPU time of the tests would not be counted.
+FIRST_PROCESS = ["--as-pid-1", "/bin/sh", "-c", '"$@"; exit', "sh"]
 STDENV = """
     [ awk base64 basename bash bzip2 cat chmod chown cksum cmp comm cp cut date dd df diff dirname du echo env expr false
     find grep gzip head id install kill ln ls mkdir mkfifo mktemp mv nice nohup od printf readlink realpath rm rmdir sed seq
@@ -122,7 +120,7 @@ def run_restricted(program: Path, arguments: list[str]) -> int:
         command = [
             *TIMEOUT, bwrap, "--unshare-user", "--unshare-ipc", "--unshare-net", "--unshare-pid", "--unshare-uts",
             "--uid", "1000", "--gid", "100", "--cap-drop", "ALL", "--hostname", "localhost", "--seccomp", str(rules),
-            "--die-with-parent", "--new-session", *mounts(Path(scratch), program), str(program), *arguments,
+            "--die-with-parent", "--new-session", *mounts(Path(scratch), program), *FIRST_PROCESS, str(program), *arguments,
         ]
         return subprocess.call(command, env=environment, stdin=subprocess.DEVNULL, pass_fds=[rules])
 
@@ -136,8 +134,6 @@ def root_tests(program: Path, arguments: list[str]) -> list[str]:
 
 
 def main(program: Path, arguments: list[str]) -> int:
-    if YIELDS:
-        resource.setrlimit(resource.RLIMIT_CPU, (LIMIT_SECONDS, LIMIT_SECONDS))
     names = [] if "--list" in arguments else root_tests(program, arguments)
     if not names:
         return run_restricted(program, arguments)

@@ -2,7 +2,7 @@
 
     python3 tests/rig                            every scenario of tests/all, side by side
     python3 tests/rig CLAIM...                   these
-    python3 tests/rig --together [CLAIM...]      the same, with one line for each even if there is only one
+    python3 tests/rig --list [SCENARIO...]       print their names, in the order in which they start
     python3 tests/rig --kvm [SCENARIO...]        the scenarios of tests/kvm, or these of them, one at a time
     python3 tests/rig --hosts-of SCENARIO FILE.py
                                                  run a script on the hosts of a scenario, in place of its scenario.py
@@ -19,12 +19,31 @@ import subprocess
 import sys
 
 from arguments import hosts_of
+from cache import CACHE
 from catalog import on_request
 from driver import measure, prepare, run_scenario, run_script
 from host import shell_in
-from install import agent_binary, claims, parts
+from install import agent_binary, claims, parts, script
 from isolation import find_host, is_isolated, isolate
-from together import run_all
+from jobs import SCENARIO, Job, describe, run_jobs
+from weights import ALONE, weight_of
+
+
+def in_order(scenarios: list[str]) -> list[str]:
+    """Sorts long scripts first, so that short ones fill the gaps. Those that run alone go last, when the queue is empty."""
+    return sorted(scenarios, key=lambda name: (weight_of(SCENARIO + name) == ALONE, -script(name).stat().st_size))
+
+
+def run_all(scenarios: list[str]) -> list[str]:
+    """Runs the scenarios through the queue, and returns those that have failed."""
+    jobs = [Job(SCENARIO + name, [sys.executable, sys.argv[0], name], weight_of(SCENARIO + name))
+            for name in in_order(scenarios)]
+    failed = []
+    for result in run_jobs(jobs, CACHE / "logs"):
+        print(describe(result), flush=True)
+        if not result.passed:
+            failed.append(result.job.name.removeprefix(SCENARIO))
+    return failed
 
 
 def main(arguments: list[str]) -> int:
@@ -41,14 +60,14 @@ def main(arguments: list[str]) -> int:
         prepare()
         return 0
     if arguments[:1] == ["--hosts-of"]:
-        scenario, script = hosts_of(arguments[1:], claims())
+        scenario, file = hosts_of(arguments[1:], claims())
         agent = agent_binary(os.environ.get("BLIXARD_BIN"))
         if not is_isolated():
             prepare([scenario])
         isolate()
-        return 0 if run_script(scenario, script, agent) else 1
-    is_together = arguments[:1] == ["--together"]
-    if is_together:
+        return 0 if run_script(scenario, file, agent) else 1
+    only_lists = arguments[:1] == ["--list"]
+    if only_lists:
         arguments = arguments[1:]
     option = arguments[:1] if arguments[:1] in (["--measure"], ["--kvm"]) else []
     run = measure if option == ["--measure"] else run_scenario
@@ -60,11 +79,14 @@ def main(arguments: list[str]) -> int:
     unknown = set(asked) - set(known)
     if unknown:
         sys.exit(f"rig: there is no {', '.join(sorted(unknown))}; there are: {', '.join(known)}")
+    if only_lists:
+        print(*in_order(asked), sep="\n")
+        return 0
     agent = agent_binary(os.environ.get("BLIXARD_BIN"))
-    if len(asked) == 1 and not is_together:
+    if len(asked) == 1:
         if not is_isolated():
             prepare(asked)
-        isolate()
+        isolate(report_usage=True)
         return 0 if run(asked[0], agent) else 1
     prepare(asked)
     if option:

@@ -36,7 +36,12 @@ def cgroups() -> dict[str, Path]:
     return {name: Path(path) for name, path in json.loads(os.environ[CGROUPS]).items()}
 
 
-def isolate() -> None:
+def cpu_seconds(cgroup: Path) -> float:
+    """Returns the CPU time of all processes that have ever run in a v2 cgroup or below it."""
+    return int((cgroup / "cpu.stat").read_text().split()[1]) / 1e6
+
+
+def isolate(*, report_usage: bool = False) -> None:
     """Run this script again inside; returns only there. Whatever needs the outside network comes before."""
     if is_isolated():
         return
@@ -50,14 +55,16 @@ def isolate() -> None:
     delegate(homes[UNIFIED].parent)
     delegate(homes[UNIFIED])
     # The observer and the browser need their share of the CPUs as much as the hosts do.
-    own = homes.get("cpu", homes[UNIFIED]) / "rig"
-    own.mkdir()
-    _prefer(own.parent)
+    own = [homes[name] / "rig" for name in ("cpu", UNIFIED) if name in homes]
+    for cgroup in own:
+        cgroup.mkdir()
+        _prefer(cgroup.parent)
     libc = ctypes.CDLL(None)
 
     def enter() -> None:
         libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        (own / "cgroup.procs").write_text("0")
+        for cgroup in own:
+            (cgroup / "cgroup.procs").write_text("0")
 
     inner = subprocess.Popen(
         ["unshare", "--mount", "--net", "--pid", "--ipc", "--uts", "--fork", "--kill-child", "--mount-proc",
@@ -73,6 +80,8 @@ def isolate() -> None:
             break
         except KeyboardInterrupt:  # the inner process got it as well, and tidies up
             continue
+    if report_usage:
+        tell(f"rig: used {cpu_seconds(homes[UNIFIED]) + time.process_time():.1f} CPU seconds")
     for home in homes.values():
         remove_cgroup(home)
     sys.exit(status if status >= 0 else 128 - status)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from isolation import UNIFIED, cgroups
+from isolation import UNIFIED, cgroups, cpu_seconds
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
@@ -60,5 +60,4 @@ def _print_numbers(side: str, numbers: Sequence[float]) -> None:
 def _foreign_seconds() -> float:
     """Processor time of the whole machine so far, without what it was idle, and without this rig's."""
     user, nice, system, _idle, _waiting, irq, soft_irq, stolen = map(int, Path("/proc/stat").read_text().split()[1:9])
-    usage = (cgroups()[UNIFIED] / "cpu.stat").read_text().split()[1]
-    return (user + nice + system + irq + soft_irq + stolen) / TICKS_PER_SECOND - int(usage) / 1e6 - sum(os.times()[:4])
+    return (user + nice + system + irq + soft_irq + stolen) / TICKS_PER_SECOND - cpu_seconds(cgroups()[UNIFIED])
