@@ -28,8 +28,7 @@ from report import Report, quantile
 from store import MOBILE, store, within_limit
 from takeover import BY_HAND, Takeover, boot_by_hand, http_get
 
-# Ends a scenario that hangs. The longest take half of this on two slow cores that run four at once.
-SCENARIO_TIMEOUT = 480
+SCENARIO_TIMEOUT = 240
 # Benchmark → the scenario whose hosts it uses, instead of those in tests/measure.
 OTHER_HOSTS = {
     "directory": "tunnels_follow_their_hosts", "tunnel": "a_tunnel_uses_the_kernels_wireguard",

@@ -13,6 +13,8 @@ import tunnels
 from image import put
 from install import TESTS
 
+# Its deployments make hundreds of SSH logins.
+time_limit(480)
 HERE = TESTS / "scenarios/docs/getting_started_works_as_written"
 TEMPLATE = TESTS.parent / "hosts"
 # The rig's subnet differs from the one in the docs.
@@ -113,10 +115,9 @@ def secrets():
 def run(commands):
     """Runs a block of commands in the reader's directory. Returns whether it succeeded, and its output."""
     variables = {"PATH": f"{computer}/bin:{os.environ['PATH']}", "BLIXARD_FLAKE": f"git+file://{TESTS.parent}"}
-    # A deployment waits for each host in turn.
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", commands], cwd=computer, env=os.environ | variables, text=True, check=False,
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=len(hosts) * MAX_WAIT,
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=MAX_WAIT,
     )
     return [done.returncode, done.stdout]
 

@@ -47,6 +47,7 @@ COVERED_ELSEWHERE = {
 }
 HINT = f"Fix the example. If it is right and needs more than this cluster has, see {HERE.relative_to(REPOSITORY)}."
 
+time_limit(400)
 hosts = [alpha, beta, gamma]
 failures, preparations = [], []
 

@@ -4,6 +4,7 @@ import threading
 
 from ledger import NetworkLedger
 
+time_limit(400)
 hosts = [alpha, beta, gamma]
 
 

@@ -11,6 +11,7 @@ from store import mac
 MIGRATIONS = int(os.environ.get("BLIXARD_MIGRATIONS", "2"))
 TARGET = address("cache-0")
 
+time_limit(300)
 hosts = [alpha, beta, gamma]
 manifests.remove(hosts)
 network.attach_rig()

@@ -17,6 +17,7 @@ FIREWALL = """nft 'table inet strict {
 READY = {"ready": "tcp://:80", "checks": {"ready": {"intervalSeconds": 1, "timeoutSeconds": 600}}}
 SOURCE_PORT = 20000  # of clients that always use the same
 
+time_limit(240)
 hosts = [alpha, beta, gamma]
 tunnels.prepare(hosts)
 services.prepare(hosts)

@@ -11,7 +11,7 @@ REQUESTS = int(os.environ.get("BLIXARD_REQUESTS", "1"))  # at least, of each cli
 INTERVAL = 0.1 if REQUESTS == 1 else 0.002
 FAST_PORT = 7081
 
-time_limit(480 + REQUESTS // 5)
+time_limit(240 + REQUESTS // 5)
 hosts = [alpha, beta, gamma]
 tunnels.prepare(hosts)
 manifests.remove(hosts)

@@ -2,6 +2,7 @@
 
 import re
 
+time_limit(400)
 hosts = [alpha, beta]
 LIMIT_IOPS = 2
 # The guest is a boot sector that rewrites a sector of its disk at each timer tick, 18 times per second.

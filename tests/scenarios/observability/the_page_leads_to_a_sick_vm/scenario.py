@@ -7,6 +7,7 @@ from browser import PHONE, Browser, expect, photograph
 from manifests import without_vms
 from receiver import Receiver
 
+time_limit(400)
 hosts = [alpha, beta, gamma]
 PAGE = "https://192.168.1.1:7421"
 NOTIFICATIONS = f"""

@@ -8,6 +8,7 @@ import re
 from browser import Browser, expect, photograph, weigh
 from crowd import Crowd
 
+time_limit(400)
 # Opens status streams, as further windows would, until one fails. Returns their number and the error.
 OPEN_STREAMS = """async () => {
   const { objects, openStatusStream } = await import("./agent.js");
