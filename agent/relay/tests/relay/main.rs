@@ -38,9 +38,9 @@ fn pattern(seed: u64, bytes: u64) -> Vec<u8> {
     data
 }
 
-/// Returns a generator for the seed in `BLIXARD_SEED`, or for a new one.
+/// Returns a generator for the seed in `BLIXARD_SEED`, or for a fixed one.
 fn seeded() -> fastrand::Rng {
-    let seed = std::env::var("BLIXARD_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
+    let seed = std::env::var("BLIXARD_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("to reproduce, set BLIXARD_SEED={seed}");
     fastrand::Rng::with_seed(seed)
 }

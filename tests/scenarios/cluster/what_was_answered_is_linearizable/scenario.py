@@ -13,6 +13,7 @@ import shutil
 import subprocess
 
 from install import TARGET
+from seeds import rounds_and_seed
 
 AGENT = "blixard.service"
 SOCKET = "run/blixard/api.sock"
@@ -22,8 +23,7 @@ LEAST_ANSWERED = 100  # of some thousands where the machine has nothing else to 
 ROUND_TIMEOUT = 180
 
 hosts = [alpha, beta, gamma]
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
-seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
+rounds, seed = rounds_and_seed(rounds=2, seed=1)
 sockets = [f"--agent={host.files / SOCKET}" for host in hosts]
 history_program = str(example("history"))
 checker = TARGET / "debug/history-checker"
@@ -186,7 +186,6 @@ def ask(*command):
     return done.stdout
 
 
-print(f"  {rounds} rounds, seed {seed}", flush=True)
 choices = random.Random(seed)
 total = collections.Counter()
 

@@ -5,9 +5,10 @@ BLIXARD_ROUNDS sets the number of random clusters that follow, and BLIXARD_SEED 
 
 import random
 
+from seeds import rounds_and_seed
+
 hosts = [alpha, beta, gamma]
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "1"))
-seed = int(os.environ.get("BLIXARD_SEED") or (random.randrange(2**32) if rounds > 1 else 1))
+rounds, seed = rounds_and_seed(rounds=1, seed=1)
 choices = random.Random(seed)
 ROUND_TIMEOUT = 240
 # A host reports at most this many missing runners.
@@ -133,7 +134,7 @@ with subtest("db starts once its host is back"):
     lost.start()
     assert host_of("db", survivor) is lost
 
-with subtest(f"{rounds} random clusters end as status predicted (seed {seed})"):
+with subtest(f"{rounds} random clusters end as status predicted"):
     for number in range(rounds):
         time_limit(ROUND_TIMEOUT)
         print(f"  round {number}: predicted outages {check_random_cluster(f'r{number}')}", flush=True)

@@ -13,6 +13,7 @@ import random
 import threading
 
 from manifests import without_vms
+from seeds import rounds_and_seed
 
 POWER = "loses its power"
 AGENT, FENCE = "blixard.service", "blixard-fence.service"
@@ -24,8 +25,8 @@ servers = [alpha, beta, gamma]
 workers = [delta, epsilon, zeta]
 hosts = [*servers, *workers]
 instances = [f"web-{replica}" for replica in range(6)]
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
-seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
+# This seed has power failures, a one-way partition and a killed fence.
+rounds, seed = rounds_and_seed(rounds=2, seed=23)
 
 
 def send(host, unit, name):
@@ -94,7 +95,6 @@ def wait_until_all_answer(lost=()):
         wait_for(f"{instance} to answer", lambda: http_get(instance), lambda text: instance in text)
 
 
-print(f"  {rounds} rounds, seed {seed}", flush=True)
 choices = random.Random(seed)
 began, answered, boots = [], [], []  # seconds
 

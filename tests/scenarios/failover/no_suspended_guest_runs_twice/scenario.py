@@ -10,6 +10,7 @@ import threading
 
 from ledger import Ledger
 from observer import now
+from seeds import rounds_and_seed
 
 LEDGER = "ledger-0"
 INSTANCES = [LEDGER, "web-0"]
@@ -20,8 +21,8 @@ JITTER = 0.8
 
 hosts = [gamma, alpha, beta]
 ledger = Ledger(hosts, LEDGER, is_always_busy=True)
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
-seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
+# This seed has one outage until the failover, and one until the lease's expiry.
+rounds, seed = rounds_and_seed(rounds=2, seed=31)
 counts = collections.Counter()
 
 
@@ -61,7 +62,6 @@ def settle():
     wait_for("the leases", lambda: [node["lease"] for node in status(gamma)["nodes"]], lambda seen: seen == ["armed"] * 3)
 
 
-print(f"  {rounds} rounds, seed {seed}", flush=True)
 choices = random.Random(seed)
 
 with subtest("a guest writes records, with a copy in sync"):

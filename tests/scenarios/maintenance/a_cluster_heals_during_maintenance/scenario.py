@@ -15,6 +15,7 @@ import services
 import tunnels
 from ledger import NetworkLedger
 from power import Power
+from seeds import rounds_and_seed
 
 COMMANDS = [
     "vm move mail --to {other} --yes", "vm move mail --to {other} --no-live --yes", "vm move mail --cancel",
@@ -33,10 +34,8 @@ RESUMED = {"update-halted": "vm update {}", "update-rolled-back": "vm update {}"
 ROUND_TIMEOUT = 300
 RESYNC_WAIT = 8
 
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
 steps = int(os.environ.get("BLIXARD_STEPS", "1"))
-seed = int(os.environ.get("BLIXARD_SEED") or (random.randrange(2**32) if rounds > 2 else 4))
-print(f"  {rounds} rounds of {steps} steps, seed {seed}", flush=True)
+rounds, seed = rounds_and_seed(rounds=2, seed=4)
 counts = collections.Counter()
 hosts = [alpha, beta, gamma]
 power = Power(hosts)

@@ -11,6 +11,7 @@ import threading
 from ledger import NetworkLedger
 from observer import now
 from power import Power
+from seeds import rounds_and_seed
 
 INSTANCE = "mail-0"
 SOURCE, TARGET, LEADER = 0, 1, 2
@@ -19,8 +20,8 @@ POLL_INTERVAL = 0.002
 
 hosts = [gamma, alpha, beta]
 power = Power([alpha, beta])
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "3"))
-seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
+# This seed has faults at the request, the pause and the handover.
+rounds, seed = rounds_and_seed(rounds=3, seed=23)
 counts = collections.Counter()
 
 
@@ -106,7 +107,6 @@ def settle():
     return *wait_until_in_sync(hosts, INSTANCE), leader
 
 
-print(f"  {rounds} rounds, seed {seed}", flush=True)
 choices = random.Random(seed)
 
 with subtest("a guest writes records, with a copy in sync"):

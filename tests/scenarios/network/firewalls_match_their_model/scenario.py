@@ -13,9 +13,9 @@ import services
 import tunnels
 from frames import FRAGMENT, ICMPV6, OPTIONS, ROUTING, TCP, UDP, arp, delivered, ipv4, ipv6, ndp, tagged, udp
 from probes import Probe, mismatches
+from seeds import rounds_and_seed
 from stand_ins import StandIn
 
-ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "6"))
 PORTS = (1, 2, 3)
 PUBLISHED = {8001: ("db", 1), 8002: ("nas", 2)}
 HOSTS = ["192.168.1.1", "192.168.1.2"]
@@ -23,10 +23,9 @@ FLOATING = {"db": [services.FLOATING]}
 PREFIXES = ["192.168.1.0/24", "192.168.1.128/25", "192.168.1.150", "10.80.0.0/24", "10.80.0.2", "fd00::/64", "fd00::100"]
 SYN, ACK, MORE_FRAGMENTS = 0x02, 0x10, 0x2000
 
-seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
-print(f"    {ROUNDS} rounds, seed {seed}", flush=True)
+rounds, seed = rounds_and_seed(rounds=6, seed=1)
 draw = random.Random(seed)
-time_limit(200 + 10 * ROUNDS)
+time_limit(200 + 10 * rounds)
 hosts = [alpha, beta]
 tunnels.prepare(hosts)
 services.prepare(hosts)
@@ -119,7 +118,7 @@ with subtest("packets and `vm reach` agree with the model, directly, through NAT
     for guest in guests.values():
         boot(guest)
     probes = list(all_probes())
-    for _ in range(ROUNDS):
+    for _ in range(rounds):
         firewalls = {vm: {"inbound": random_rules(), "outbound": random_rules(), "exempt": draw.random() < 0.5}
                      for vm in guests}
         default = {direction: draw.random() < 0.2 for direction in ("inbound", "outbound")}

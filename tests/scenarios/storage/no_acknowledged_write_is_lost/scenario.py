@@ -12,6 +12,7 @@ import threading
 from ledger import Ledger
 from observer import now
 from power import Power
+from seeds import rounds_and_seed
 
 SYNCS_EVERY_WRITE = {"ledger-0": False, "vault-0": True}
 PRIMARY, STANDBY = 0, 1
@@ -20,8 +21,8 @@ ROUND_TIMEOUT = 180
 hosts = [gamma, alpha, beta]  # the first one never fails, so it answers for the cluster
 power = Power([alpha, beta])
 ledgers = {instance: Ledger(hosts, instance, is_always_busy=True) for instance in SYNCS_EVERY_WRITE}
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
-seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
+# This seed cuts the power during a resync, and with a copy in sync.
+rounds, seed = rounds_and_seed(rounds=2, seed=31)
 counts = collections.Counter()
 failovers = {"until the hypervisor starts": [], "until the first acknowledged write": []}  # seconds
 
@@ -148,7 +149,6 @@ def print_summary():
         print(f"  {instance}: {ledger.acknowledged} acknowledged records, {len(ledger.runs)} starts", flush=True)
 
 
-print(f"  {rounds} rounds, seed {seed}", flush=True)
 choices = random.Random(seed)
 
 with subtest("two VMs write records, each with a copy in sync"):

@@ -135,7 +135,7 @@ fn oversized_endless_and_malformed_responses_are_invalid() {
 
 #[test]
 fn mutated_responses_cause_no_panic() {
-    let seed = fastrand::u64(..);
+    let seed = std::env::var("BLIXARD_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let samples = [
