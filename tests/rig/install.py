@@ -91,11 +91,9 @@ def hosts(claim: str) -> list[str]:
     return list(rendered_files.load(claim))
 
 
-def instances(claim: str = "*") -> set[str]:
-    """Every instance that this scenario's manifests name a runner for, or those of any scenario."""
-    scenarios = rendered_files.names() if claim == "*" else set(rendered_files.names()) & {claim}
-    manifests = [host.etc["manifest.json"] for name in scenarios for host in rendered_files.load(name).values()]
-    return {instance for text in manifests for instance in STAND_IN_RUNNER.findall(text)}
+def instances() -> set[str]:
+    """Returns every instance that any scenario has a runner for."""
+    return {name for path in rendered_files.DIRECTORY.glob("*.json") for name in STAND_IN_RUNNER.findall(path.read_text())}
 
 
 def install(machine: BaseMachine, claim: str, agent: Path, runners: dict[str, str]) -> None:
