@@ -1,5 +1,7 @@
 """A full disk stops the agent whose data is on it, and neither its VM nor the others; it says why, and is back with room."""
 
+from responders import replace_guests
+
 AGENT = "blixard.service"
 DATA = "/var/lib/blixard"
 ACKNOWLEDGED = "/run/acknowledged"
@@ -8,6 +10,7 @@ SUBMIT = "blixard task run --cpu 1000 --memory 32 -- true"
 STARTS = 3
 
 hosts = [alpha, beta, gamma]
+replace_guests(hosts)
 others = [beta, gamma]
 
 

@@ -1,6 +1,9 @@
 """A host that others don't hear, or that doesn't hear them, stops its automatic VMs before they run elsewhere; a manual one goes on."""
 
+from responders import replace_guests
+
 hosts = [alpha, beta, gamma]
+replace_guests(hosts)
 others = [alpha, beta]
 names = [host.name for host in others]
 

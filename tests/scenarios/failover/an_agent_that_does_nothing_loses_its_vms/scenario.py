@@ -1,9 +1,12 @@
 """An agent that dies for a moment leaves its VMs alone; one that is stopped, or can't start any more, loses them in time."""
 
+from responders import replace_guests
+
 AGENT = "blixard.service"
 DROP_IN = "/run/systemd/system/blixard.service.d"
 
 hosts = [alpha, beta, gamma]
+replace_guests(hosts)
 instances = ["web-0", "web-1", "web-2"]
 
 

@@ -13,6 +13,7 @@ import random
 import threading
 
 from manifests import without_vms
+from responders import replace_guests
 from seeds import rounds_and_seed
 
 POWER = "loses its power"
@@ -27,6 +28,9 @@ hosts = [*servers, *workers]
 instances = [f"web-{replica}" for replica in range(6)]
 # This seed has power failures, a one-way partition and a killed fence.
 rounds, seed = rounds_and_seed(rounds=2, seed=23)
+# Only a longer run reports times that depend on the guests.
+if rounds <= 2:
+    replace_guests(hosts)
 
 
 def send(host, unit, name):

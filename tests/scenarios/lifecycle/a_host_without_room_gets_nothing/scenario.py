@@ -1,6 +1,9 @@
 """What doesn't fit is placed nowhere: a small host stays empty, and `explain` tells why a large VM waits."""
 
+from responders import replace_guests
+
 hosts = [alpha, beta, gamma]
+replace_guests(hosts)
 
 with subtest("the VM runs on the one host with room"):
     start_all()

@@ -1,11 +1,14 @@
 """Agents that were off until all certificates had expired come back by themselves, but for one that was removed."""
 
+from responders import replace_guests
+
 AGENT = "blixard.service"
 DAY = 24 * 3600
 REMOVED = "the agent is exiting: .*was removed from the cluster"
 
 servers = [alpha, beta, gamma]
 hosts = [*servers, delta]
+replace_guests(hosts)
 instances = [f"web-{number}" for number in range(3)]
 
 
