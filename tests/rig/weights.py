@@ -17,7 +17,17 @@ WEIGHTS: dict[str, float] = {
     "Rust tests of *": CPUS / 2,
     "scenario the_fence_needs_nobody": ALONE,  # measures fencing latency
     "scenario what_was_answered_is_linearizable": ALONE,  # its clients saturate the CPUs
-    "scenario *": 0.6,
+    # These are busy for minutes, and would approach their time limits with a smaller share.
+    "scenario the_page_*": 1,
+    "scenario getting_started_works_as_written": 1,
+    "scenario the_docs_examples_run": 0.8,
+    "scenario firewalls_match_their_model": 0.8,
+    "scenario a_cluster_heals_during_maintenance": 0.8,
+    "scenario a_guest_migrates_live": 0.8,
+    "scenario a_service_loses_no_request": 1.2,
+    "scenario volume_jobs_run_on_any_host": 0.8,
+    "scenario no_suspended_guest_runs_twice": 0.8,  # has a lease of 2 s
+    "scenario *": 0.55,
     "*": 1,
 }
 
