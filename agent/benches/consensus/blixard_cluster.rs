@@ -5,12 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::NodeIdentity;
-use blixard_cluster::server::TICK;
 use blixard_core::command::{Reply, Request};
 use blixard_core::manifest::Manifest;
 use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, VmName};
-use blixard_daemon::agent::AgentOptions;
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{ExplainRequest, Freshness, ManifestRequest, StatusReply};
 use blixard_testkit::channel::connect;
@@ -21,7 +19,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{self, Client as _, Cluster, NAMES, Setup, Timers};
+use crate::cluster::{self, Client as _, Cluster, NAMES, Setup};
 use crate::load::BYTES;
 use crate::slow;
 
@@ -110,16 +108,7 @@ impl Cluster for Blixard {
     }
 }
 
-fn start(member: &mut Member, Setup { slow, timers }: Setup) {
-    if let Some(Timers { election, heartbeat }) = timers {
-        let ticks =
-            |time: Duration| u16::try_from(time.as_millis() / TICK.as_millis()).expect("the timer duration is small");
-        member.traits = AgentOptions {
-            election_ticks: ticks(election),
-            heartbeat_ticks: ticks(heartbeat),
-            ..AgentOptions::default()
-        };
-    }
+fn start(member: &mut Member, Setup { slow }: Setup) {
     member.process = Some(slow::start(member.command(), &member.log(), slow));
 }
 

@@ -19,15 +19,6 @@ pub const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "epsilon"];
 pub struct Setup {
     /// Delay added to every fsync.
     pub slow: Option<Duration>,
-    /// Overrides the system's default timers.
-    pub timers: Option<Timers>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Timers {
-    /// Election timeout. etcd randomises it up to twice this value, and Blixard up to 1.5 times.
-    pub election: Duration,
-    pub heartbeat: Duration,
 }
 
 /// A cluster of either system: three members, plus those that join.

@@ -40,7 +40,7 @@ impl Part for Elections {
     }
 
     fn setup(&self) -> Setup {
-        Setup { slow: Some(SLOW), ..Setup::default() }
+        Setup { slow: Some(SLOW) }
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {

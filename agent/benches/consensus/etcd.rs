@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use tonic::transport::Channel;
 
-use crate::cluster::{self, Cluster, NAMES, Setup, Timers};
+use crate::cluster::{self, Cluster, NAMES, Setup};
 use crate::load::{BYTES, fill};
 use crate::slow;
 
@@ -106,14 +106,9 @@ impl Cluster for Etcd {
 
     fn start_member(&mut self, member: usize) {
         let (servers, state) = if member < FIRST { (FIRST, "new") } else { (member + 1, "existing") };
-        let mut command = self.hosts[member].command(&self.dir, &self.hosts[..servers], state);
-        let Setup { slow, timers } = self.setup;
-        if let Some(Timers { election, heartbeat }) = timers {
-            command.arg(format!("--election-timeout={}", election.as_millis()));
-            command.arg(format!("--heartbeat-interval={}", heartbeat.as_millis()));
-        }
+        let command = self.hosts[member].command(&self.dir, &self.hosts[..servers], state);
         let log = self.dir.join(format!("{}.log", NAMES[member]));
-        self.hosts[member].process = Some(slow::start(command, &log, slow));
+        self.hosts[member].process = Some(slow::start(command, &log, self.setup.slow));
     }
 
     async fn leader(&self) -> usize {

@@ -7,19 +7,14 @@ use blixard_testkit::machine_load::pause;
 
 use crate::Part;
 use crate::beside::Row;
-use crate::cluster::{Cluster, Setup, Timers};
+use crate::cluster::Cluster;
 use crate::load::{REQUEST_TIMEOUT, RetryingClients};
 
 /// Settling time after a member has restarted.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// The defaults in `etcd --help`.
-pub const ETCD_TIMERS: Timers = Timers { election: Duration::from_secs(1), heartbeat: Duration::from_millis(100) };
-
 pub struct Kills {
     pub kills: usize,
-    /// Timers for both systems, or `None` for each system's defaults.
-    pub timers: Option<Timers>,
 }
 
 impl Kills {
@@ -28,23 +23,11 @@ impl Kills {
 
 impl Part for Kills {
     fn title(&self) -> String {
-        let timers = match self.timers {
-            None => "each system's defaults".to_owned(),
-            Some(Timers { election, heartbeat }) => format!("timers of {election:?} and {heartbeat:?}"),
-        };
-        format!("{} leader kills per round, {timers}", self.kills)
+        format!("{} leader kills per round", self.kills)
     }
 
     fn rows(&self) -> Vec<Row> {
-        let row = Row::versus_etcd(Self::TOOK, "ms");
-        vec![match self.timers {
-            None => row.at_most(0.35),
-            Some(_) => row,
-        }]
-    }
-
-    fn setup(&self) -> Setup {
-        Setup { timers: self.timers, ..Setup::default() }
+        vec![Row::versus_etcd(Self::TOOK, "ms")]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {

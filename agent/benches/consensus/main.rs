@@ -80,8 +80,6 @@ enum PartName {
     Reads,
     /// Time to the first write after the leader is killed
     Kills,
-    /// Time to the first write after the leader is killed, with etcd's default timers on both systems
-    Timers,
     /// Longest gap between writes when the leader is stopped
     Stops,
     /// Time to the first write after all members are killed and restarted
@@ -156,11 +154,7 @@ impl Options {
             }
             PartName::Manifest => alternate(&requests::OneManifest { times: kills }, rounds).await,
             PartName::Reads => alternate(&requests::Reads { vms, duration }, rounds).await,
-            PartName::Kills => alternate(&failover::Kills { kills, timers: None }, rounds).await,
-            PartName::Timers => {
-                let timers = Some(failover::ETCD_TIMERS);
-                alternate(&failover::Kills { kills, timers }, rounds).await
-            }
+            PartName::Kills => alternate(&failover::Kills { kills }, rounds).await,
             PartName::Stops => alternate(&failover::Stops { stops: kills }, rounds).await,
             PartName::Crashes => alternate(&failover::Crashes { vms, kills }, rounds).await,
             PartName::Elections => {

@@ -70,7 +70,7 @@ impl Part for Writes {
     }
 
     fn setup(&self) -> Setup {
-        Setup { slow: self.slow, ..Setup::default() }
+        Setup { slow: self.slow }
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {

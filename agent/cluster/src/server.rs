@@ -7,10 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_core::command::{Command, CommandResponse};
-use blixard_core::driver::{self, Driver, Install, Message, Proposals, RefusedMessage, Role, SoftState};
+use blixard_core::driver::{
+    self, Driver, Install, Message, Proposals, RefusedMessage, Role, SoftState, TransferReason,
+};
 use blixard_core::format;
 use blixard_core::lease::{Grants, Liveness};
 use blixard_core::state::State;
@@ -48,6 +50,7 @@ mod ticker;
 
 pub use apply::NodeError;
 use assignments::AssignmentWatchers;
+pub use blixard_core::driver::TICK;
 pub use handle::Handle;
 use heartbeat_forwarding::WorkerService;
 pub(crate) use input::{AttemptError, Input, Waiter};
@@ -60,8 +63,6 @@ pub use prefetch::{Prefetcher, RunnerFetcher};
 pub use proposals::{PROPOSAL_TIMEOUT, ProposeError};
 pub use ticker::now;
 
-/// Raft tick interval.
-pub const TICK: Duration = Duration::from_millis(10);
 /// Maximum number of inputs queued for the loop.
 pub(crate) const INBOX_CAPACITY: usize = 4096;
 /// Maximum number of inputs handled before the next Raft step. Inputs that arrive during a disk write form one batch.
@@ -203,7 +204,6 @@ struct Server {
     checkpointed_at: Option<u64>,
     /// Bytes applied since the last checkpoint.
     applied_bytes: usize,
-    stopping_at: Option<u64>,
     /// The node is shutting down: it accepts no Raft messages or proposals, and checkpoints everything applied.
     closing: bool,
     /// A peer reported that this node is no longer a server.
@@ -221,7 +221,7 @@ impl Server {
         Self {
             node_id: parts.common.node,
             driver: parts.driver,
-            wal_writer: disk::WalWriter::new(parts.wal, handle.inbox.clone()),
+            wal_writer: disk::WalWriter::new(parts.wal, handle.inbox.clone(), handle.latency().clone()),
             store_dir: parts.store.dir().clone(),
             checkpointer: disk::Checkpointer::new(parts.store, handle.inbox.clone()),
             snapshots: snapshot::Snapshots::default(),
@@ -249,7 +249,6 @@ impl Server {
             ticks: 0,
             checkpointed_at: None,
             applied_bytes: 0,
-            stopping_at: None,
             closing: false,
             demoted: false,
             unpublished: None,
@@ -260,10 +259,12 @@ impl Server {
 
     async fn run(mut self, inputs: &mut Receiver<Input>) -> Result<LoopExit, NodeError> {
         self.init_from_store()?;
+        self.fit_timeouts_to_leases();
         self.driver.campaign_if_sole_voter();
         self.process_ready()?;
         let mut ticker = ticker::Ticker::start(self.driver.max_tick_burst());
         loop {
+            ticker.set_max_ticks(self.driver.max_tick_burst());
             let (input, due) = ticker.next(inputs, self.apply_queue.has_ready(), self.ticks_to_act()).await;
             (0..due.idle).for_each(|_| self.tick());
             if let Some(input) = input {
@@ -274,6 +275,7 @@ impl Server {
                 }
             }
             (0..due.others).for_each(|_| self.tick());
+            self.record_transfer();
             self.apply_queue.start_slice();
             self.process_ready()?;
             self.run_leader_tasks();
@@ -281,12 +283,13 @@ impl Server {
             if !self.closing {
                 self.start_copy();
             }
-            self.closing |= self.demoted || self.has_stopped();
+            self.closing |= self.demoted || self.driver.may_stop();
             if self.closing || self.driver.wants_checkpoint() {
                 self.checkpoint_if_due();
                 self.process_ready()?;
             }
             if self.closing && self.is_checkpointed() {
+                self.checkpointer.close().await;
                 return Ok(if self.demoted { LoopExit::Demoted } else { LoopExit::Stopped });
             }
         }
@@ -325,7 +328,7 @@ impl Server {
                 // The caller may have dropped the receiver.
                 let _ = answer.send(self.serve_snapshot(peer, position));
             }
-            Input::Stop => self.stopping_at = self.stopping_at.or(Some(self.ticks)),
+            Input::Stop => self.driver.begin_stop(),
         }
         Ok(())
     }
@@ -378,7 +381,10 @@ impl Server {
 
     fn tick(&mut self) {
         self.ticks += 1;
-        self.driver.tick();
+        // A closing follower receives no heartbeats, but must not forget the leader that renews its lease.
+        if !self.closing || self.is_leader() {
+            self.driver.tick();
+        }
         self.reads.tick(self.ticks);
         self.expire(Instant::now());
         self.expire_offers();
@@ -463,6 +469,14 @@ impl Server {
             self.lead = leader::LeaderState::new(self.ticks + self.consistency_check_ticks);
             self.followers = followers::Followers::default();
             self.levels = feature_level::LevelTracker::new(self.ticks);
+        } else {
+            self.reads.reject_heartbeats();
+            if self.lead.transfer.take().is_some_and(|transfer| transfer.reason == TransferReason::DiskStalled) {
+                // This node cannot apply them. The callers retry, and get their responses from the next leader.
+                for waiting in self.proposals.expire(|_| true) {
+                    waiting.fail(AttemptError::Unknown);
+                }
+            }
         }
         self.notify_changed();
     }
@@ -470,21 +484,5 @@ impl Server {
     /// Notifies watchers that the local view has changed.
     fn notify_changed(&self) {
         self.notifications.revision.send_modify(|revision| *revision += 1);
-    }
-
-    fn has_stopped(&mut self) -> bool {
-        let Some(since) = self.stopping_at else { return false };
-        match leader::shutdown_step(&self.driver.status(), self.ticks - since) {
-            leader::ShutdownStep::Exit => true,
-            leader::ShutdownStep::Wait => false,
-            leader::ShutdownStep::Transfer(peer) => {
-                if !self.lead.transferring {
-                    self.lead.transferring = true;
-                    let handed = self.driver.transfer_leader(peer);
-                    tracing::info!(peer = %peer, ok = handed.is_ok(), "transferring leadership");
-                }
-                false
-            }
-        }
     }
 }

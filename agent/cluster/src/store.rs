@@ -171,6 +171,12 @@ impl Store {
     pub fn open(path: &Path) -> Result<Option<Self>, StoreError> {
         Self::open_in(FsStoreDir::new(path))
     }
+
+    /// Closes the store on another thread. Dropping it blocks the caller's thread for several syncs.
+    pub async fn close(self) {
+        // This fails only if the runtime is shutting down, which drops the store too.
+        let _ = tokio::task::spawn_blocking(move || drop(self)).await;
+    }
 }
 
 impl<H: StoreDir> Store<H> {

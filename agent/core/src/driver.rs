@@ -19,18 +19,22 @@
 //! }
 //! ```
 
+mod ack_delays;
 mod commit_notices;
+mod election;
 mod entry_cache;
 mod lost_log;
 mod membership;
 mod message;
 mod peer_activity;
 mod proposals;
+mod read_rounds;
 mod ready_batch;
 mod recovered;
 mod settings;
 mod snapshot;
 mod status;
+mod transfer;
 pub mod wire;
 
 use std::collections::VecDeque;
@@ -43,16 +47,18 @@ pub use proposals::{ProposalOutcome, Proposals, ProposeError};
 use raft::RawNode;
 use raft::eraftpb::HardState;
 pub use raft::eraftpb::Message;
+pub use read_rounds::ReadRounds;
 pub use ready_batch::{
     CommitOnDisk, Committed, Content, Durable, Install, LogStore, ReadyBatch, Write, announced_snapshot,
     is_follower_response,
 };
 pub use recovered::{Position, Recovered, StartError, hard_state_after_snapshot};
-pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings};
+pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings, TICK};
 pub use snapshot::Checkpoint;
 pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, SoftState, Status};
+pub use transfer::{Transfer, TransferReason, successor};
 
-use crate::types::RaftId;
+use crate::types::{LeaseTerms, RaftId};
 
 /// One server's Raft instance: takes ticks, messages and proposals, and produces [`ReadyBatch`]es.
 pub struct Driver {
@@ -75,6 +81,12 @@ pub struct Driver {
     /// before then would make raft look for entries that the snapshot replaces.
     installing: Option<u64>,
     last_read: u64,
+    ticks: u64,
+    election: election::Election,
+    /// The last transfer that this server started. It is obsolete once the term or the role has changed.
+    transfer: Option<Transfer>,
+    stopping: Option<transfer::Stopping>,
+    ack_delays: ack_delays::AckDelays,
     peer_activity: peer_activity::PeerActivity,
     commit_notices: commit_notices::CommitNotices,
     /// Indexes of the membership changes that were returned as committed but are not applied yet.
@@ -104,6 +116,7 @@ impl Driver {
         let written = recovered.hard_state.clone();
         let commit_on_disk = recovered.commit();
         let acknowledged = lost_log::Acknowledged::recovered(&written);
+        let election = election::Election::new(written.term);
         let config = settings.raft_config(recovered.applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, EntryCache::new(recovered), &logger)
@@ -121,6 +134,11 @@ impl Driver {
             acknowledged,
             installing: None,
             last_read: 0,
+            ticks: 0,
+            election,
+            transfer: None,
+            stopping: None,
+            ack_delays: ack_delays::AckDelays::default(),
             peer_activity: peer_activity::PeerActivity::default(),
             commit_notices: commit_notices::CommitNotices::default(),
             unapplied_changes: VecDeque::new(),
@@ -132,22 +150,16 @@ impl Driver {
 
     /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
-        self.peer_activity.tick();
+        self.ticks += 1;
         self.commit_notices.tick(&mut self.raw);
-        // A single voter becomes leader immediately, and raft requires all earlier writes to be on disk by then. A
-        // candidate requests votes only once its own vote is on disk: a slow disk must not make it start another
-        // election before its requests have been sent.
-        let must_wait_for_disk = self.is_writing()
-            && match self.soft_state().role {
-                Role::Follower => self.is_sole_voter(),
-                Role::Candidate => true,
-                Role::Leader => false,
-            };
-        if must_wait_for_disk || self.installing.is_some() {
-            return;
-        }
-        self.raw.tick();
-        self.pin_election_timeout();
+        self.ack_delays.tick(&self.raw.raft, self.ticks);
+        self.tick_timers();
+        self.tick_transfer();
+    }
+
+    /// Makes the timeouts of elections and transfers fit into a lease with these terms.
+    pub fn set_lease_terms(&mut self, terms: LeaseTerms) {
+        self.settings.lease_margin_ticks = settings::lease_margin_ticks(terms);
     }
 
     /// Processes a message from another server.
@@ -159,6 +171,11 @@ impl Driver {
         if message.term >= self.term() {
             self.acknowledged.check(&message, self.raw.raft.raft_log.last_index())?;
         }
+        if self.interrupts_election(&message) {
+            self.replace_failed_candidate(&message);
+            return Ok(());
+        }
+        self.withdraw_for_rival(&message);
         self.step_validated(message)
     }
 
@@ -228,21 +245,13 @@ impl Driver {
         Ok(ReadId(self.last_read))
     }
 
-    /// Starts a leadership transfer. Proposals are refused until it completes or an election timeout has passed.
-    ///
-    /// # Errors
-    /// Fails if this server is not the leader. A target that is not a voter is ignored.
-    pub fn transfer_leader(&mut self, to: RaftId) -> Result<(), ProposeError> {
-        self.ensure_leader()?;
-        if self.membership().voters.contains(&to) {
-            self.raw.transfer_leader(to.0);
-        }
-        Ok(())
-    }
-
-    /// Reports that a message to `peer` was lost, so that the leader probes instead of pipelining.
+    /// Reports that a message to `peer` was lost, so that the leader probes instead of pipelining, and does not
+    /// transfer leadership to that server.
     pub fn report_unreachable(&mut self, peer: RaftId) {
         self.raw.report_unreachable(peer.0);
+        self.peer_activity.remove(&peer.0);
+        self.ack_delays.forget(peer.0);
+        self.expire_transfer_to(peer);
     }
 
     /// Sends heartbeats now if this server is the leader, so that a reconnected follower catches up sooner.
@@ -298,21 +307,23 @@ impl Driver {
     /// Returns the maximum number of ticks to process in one burst after a pause. Messages that arrived during the
     /// pause must be processed before an election is due.
     pub fn max_tick_burst(&self) -> u16 {
-        (self.settings.election_ticks / 3).max(1)
+        (self.settings.paced_election_ticks() / 3).max(1)
     }
 
     /// Returns the number of ticks until raft's next timer fires: a heartbeat on a leader, an election on other
     /// servers. Earlier ticks only advance counters.
     pub fn ticks_until_timer(&self) -> usize {
         let raft = &self.raw.raft;
+        let pace = usize::from(self.settings.election_pace());
         let left = match self.soft_state().role {
             Role::Leader if self.commit_notices.are_deferred() => 1,
             Role::Leader => {
                 let heartbeat = usize::from(self.settings.heartbeat_ticks).saturating_sub(raft.heartbeat_elapsed());
-                heartbeat.min(usize::from(self.settings.election_ticks).saturating_sub(raft.election_elapsed))
+                heartbeat
+                    .min(usize::from(self.settings.election_ticks).saturating_sub(raft.election_elapsed).div_ceil(pace))
             }
             Role::Candidate | Role::Follower => {
-                raft.randomized_election_timeout().saturating_sub(raft.election_elapsed)
+                raft.randomized_election_timeout().saturating_sub(raft.election_elapsed).div_ceil(pace)
             }
         };
         left.max(1)
@@ -341,10 +352,5 @@ impl Driver {
             SoftState { role: Role::Leader, .. } => Ok(()),
             SoftState { leader, .. } => Err(ProposeError::NotLeader { leader }),
         }
-    }
-
-    fn pin_election_timeout(&mut self) {
-        let timeout = self.settings.election_timeout(self.raw.raft.term);
-        self.raw.raft.set_randomized_election_timeout(timeout);
     }
 }

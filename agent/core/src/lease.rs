@@ -12,7 +12,7 @@
 //!
 //! The node's agent requests a renewal from the leader, and gives its fence the time at which it *sent* the request. So
 //! latency, including forwarding by another server, can only shorten the lease. The leader grants the renewal once a
-//! read round that started after the request has confirmed its leadership.
+//! read round that started after the request has confirmed its leadership. That needs no disk.
 //!
 //! A new leader assumes that all leases were renewed when its term began. A node without a renewal for W (see
 //! [`failover_wait`]) is marked and gets no further renewals. The `Fence` decision then ends its epoch and

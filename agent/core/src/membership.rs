@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::driver::{Membership, MembershipChange, Peer, Status};
+use crate::driver::{Membership, MembershipChange, Status, successor};
 use crate::manifest::MAX_SERVERS;
 use crate::schedule::awaited_copies;
 use crate::state::{Node, State};
@@ -179,13 +179,7 @@ fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status)
     is_safe.then_some(MembershipStep::Change(MembershipChange::Remove(id)))
 }
 
-/// Returns the best leadership transfer target: the reachable voter with the most complete log.
-pub fn successor<'a>(voters: impl Iterator<Item = &'a Peer>) -> Option<RaftId> {
-    voters.filter(|peer| peer.recently_active).max_by_key(|peer| peer.matched).map(|peer| peer.id)
-}
-
-/// Returns the target of a leadership transfer that an operator requested: the node `to`, or else the reachable voter
-/// with the most complete log.
+/// Returns the target of a leadership transfer that an operator requested: the node `to`, or else the [`successor`].
 ///
 /// # Errors
 /// Returns a user-facing message if the transfer is not possible.

@@ -21,7 +21,7 @@ use blixard_cluster::store::StoreError;
 use blixard_cluster::transport::TransportError;
 use blixard_cluster::wal::WalError;
 use blixard_core::REPLACE_NODE_HINT;
-use blixard_core::driver::{ELECTION_TICKS, HEARTBEAT_TICKS, StartError};
+use blixard_core::driver::{ELECTION_TICKS, StartError};
 use blixard_core::state::RowError;
 use blixard_core::types::Level;
 use blixard_host::inventory;
@@ -166,7 +166,6 @@ pub struct AgentOptions {
     pub check_ticks: u64,
     /// See [`Settings::election_ticks`].
     pub election_ticks: u16,
-    pub heartbeat_ticks: u16,
     /// The clock used to issue, validate and renew certificates.
     pub clock: Clock,
     /// The id of the machine that the agent runs on, if it has one.
@@ -187,7 +186,6 @@ impl Default for AgentOptions {
             max_level: Level::NEWEST,
             check_ticks: 60_000,
             election_ticks: ELECTION_TICKS,
-            heartbeat_ticks: HEARTBEAT_TICKS,
             clock: Clock::default(),
             machine: None,
         }
@@ -314,11 +312,15 @@ where
     // A sandboxed backup can write there only if the directory exists when it starts.
     make_dir(&RunDir::new(&config.node.run_dir).volume_jobs(), 0o700)?;
     make_dir(&raft_dir, 0o700)?;
-    // Sync the parent so that the new directory entry survives a power failure.
-    let synced = durable::sync_directory(&config.node.data_dir);
+    // Sync the parent so that a new directory entry survives a power failure. No lease is renewed until the data is
+    // open, so both run in parallel.
+    let (synced, data) = std::thread::scope(|scope| {
+        let synced = scope.spawn(|| durable::sync_directory(&config.node.data_dir));
+        let data = Data::open(raft_dir.clone());
+        (synced.join().expect("a sync does not panic"), data)
+    });
     synced.map_err(|source| AgentError::MakeDir { path: config.node.data_dir.clone(), source })?;
-
-    let data = Data::open(raft_dir.clone())?;
+    let data = data?;
     machine::check(&data.dir, options.machine.as_ref()).map_err(AgentError::Machine)?;
     let (stage, stages) = watch::channel(Stage::Starting);
     let socket = api::listen(&config.node.run_dir.join("api.sock")).map_err(AgentError::Api)?;

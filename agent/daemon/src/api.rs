@@ -224,11 +224,16 @@ impl Service {
             has_quorum = cluster.quorum;
         }
         if !expected && has_quorum {
+            let hint = if self.handle()?.latency().borrow().syncs.slow(std::time::Instant::now()).is_some() {
+                "the disk of the responding server is slow; run the command on another server"
+            } else {
+                "try again; if this persists, check the network and the disks of the servers"
+            };
             reply.add_problems([proto::Problem::new(
                 ProblemCode::StatusUnconfirmed,
                 Subject::Cluster,
                 "no quorum confirmed this status in time, so it may be out of date",
-                "try again; if this persists, check the network and the disks of the servers",
+                hint,
             )]);
         }
         VmScope::current().visible_status(&self.handle()?, reply)

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
+use blixard_core::types::NodeName;
 use blixard_host::systemd::Units;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::rpc::Rpc;
@@ -23,6 +24,7 @@ use crate::volume_status;
 
 mod certificates;
 mod clock;
+mod latency;
 mod space;
 mod watchdog;
 
@@ -30,7 +32,7 @@ use clock::{ClockCheck, Offset};
 
 /// The interval at which an unchanged report is repeated.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// A report is incomplete for this long after the agent's start, because probes, fetches and health checks take time to
 /// find a problem again.
 const WARM_UP: Duration = Duration::from_secs(60);
@@ -77,13 +79,18 @@ async fn run(handle: Handle, config: Config, api: Service, mut sources: Sources)
         let web_expiry = api.ports().borrow().certificate_expires;
         report.problems.extend(web_expiry.and_then(|expires| certificates::of_web_ui(host, expires, now())));
         report.problems.extend(clock.problem(host));
+        report.problems.extend(latency::slow_disk(host, &handle.latency().borrow().syncs));
+        report.problems.extend(latency::slow_links(host, &handle.latency().borrow().round_trips));
         if started.elapsed() < WARM_UP {
             report.is_complete = Some(false);
         }
         limit_problems(&mut report);
         if report != sent || Instant::now() >= refresh_at {
             api.store_own_report(host, report.clone());
-            clock.update(&send(&handle, &report).await);
+            let responses = send(&handle, &report).await;
+            clock.update(&responses.iter().filter_map(|response| response.offset).collect::<Vec<_>>());
+            let round_trips = responses.into_iter().map(|response| (response.server, response.round_trip));
+            handle.latency().send_modify(|latency| latency.round_trips.update(round_trips, Instant::now()));
             sent = report;
             refresh_at = Instant::now() + REFRESH_INTERVAL;
         }
@@ -111,12 +118,24 @@ fn limit_problems(report: &mut proto::VolumeReport) {
     report.is_complete = Some(false);
 }
 
-/// Sends a report to the other servers, and compares the clocks of those that respond. The others get the next report.
-async fn send(handle: &Handle, report: &proto::VolumeReport) -> Vec<Offset> {
+/// What a server's response to a report shows about its link and its clock.
+struct Response {
+    server: NodeName,
+    round_trip: Duration,
+    offset: Option<Offset>,
+}
+
+/// Sends a report to the other servers. Those that do not respond get the next report.
+async fn send(handle: &Handle, report: &proto::VolumeReport) -> Vec<Response> {
     let calls = handle.servers().into_iter().map(async |server| {
         let sent_at = now().0;
+        let started = Instant::now();
         match call_server(handle, server, Rpc::ReportVolumeStatus, report, SEND_TIMEOUT).await {
-            Ok(proto::ReportVolumeStatusReply { received_at }) => Some(Offset::new(sent_at, received_at?, now().0)),
+            Ok(proto::ReportVolumeStatusReply { received_at }) => Some(Response {
+                round_trip: started.elapsed(),
+                offset: received_at.map(|received_at| Offset::new(sent_at, received_at, now().0)),
+                server: handle.read(|state, _| Some(state.nodes().get(&server)?.name.clone())).ok()??,
+            }),
             Err(error) => {
                 tracing::debug!(%error, "cannot send this host's report to a server");
                 None

@@ -1,6 +1,6 @@
 //! Prometheus metrics and the agent's health endpoint. The metrics are defined in `cluster` and `host`.
 //!
-//! Nothing is counted between scrapes: each scrape queries the API, like `blixard status` and `blixard top`. Every host
+//! Each scrape queries the API, like `blixard status` and `blixard top`. Every host
 //! reports on itself and its VMs. Only the leader reports on the cluster, so a partitioned server exports no stale
 //! data.
 

@@ -71,6 +71,8 @@ problem_codes! {
     FenceUnavailable = "fence-unavailable", Error;
     WatchdogMissing = "watchdog-missing", Notice;
     ClockSkew = "clock-skew", Notice;
+    DiskSlow = "disk-slow", Notice;
+    LinkSlow = "link-slow", Notice;
     PortFault = "port-fault", Error;
     RollingRebootHalted = "rolling-reboot-halted", Error;
     ManifestOutdated = "manifest-outdated", Error;

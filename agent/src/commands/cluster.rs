@@ -29,7 +29,7 @@ Examples:
   blixard cluster transfer-leader
   blixard cluster transfer-leader beta")]
     TransferLeader {
-        /// Server to transfer leadership to [default: the most up-to-date server]
+        /// Server to transfer leadership to [default: the fastest server]
         #[arg(value_name = "HOST")]
         name: Option<NodeName>,
         #[command(flatten)]

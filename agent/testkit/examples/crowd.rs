@@ -17,10 +17,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let units = FakeUnits::default();
         runtime.spawn(async move {
             let (_tell, mut told) = mpsc::channel(1);
-            // Use a long election timeout, because the servers share their CPUs with all other hosts.
-            let traits = AgentOptions { election_ticks: 200, ..AgentOptions::default() };
             let connect = move |_| std::future::ready(Ok(units.clone()));
-            if let Err(error) = Box::pin(agent::serve(config, traits, connect, &mut told)).await {
+            if let Err(error) = Box::pin(agent::serve(config, AgentOptions::default(), connect, &mut told)).await {
                 eprintln!("an agent has exited: {}", blixard_sys::error_chain(&error));
             }
         });

@@ -30,8 +30,6 @@ use crate::process::Process;
 const MEMBER_ARGUMENTS: [&str; 3] = ["--exact", "the_server_that_other_tests_start", "--nocapture"];
 /// Environment variable with the configuration path. Its presence makes a process run as a server.
 const CONFIG: &str = "BLIXARD_MEMBER_CONFIG";
-/// Environment variables with the election timeout and the heartbeat interval, in ticks.
-const TICKS: [&str; 2] = ["BLIXARD_MEMBER_ELECTION_TICKS", "BLIXARD_MEMBER_HEARTBEAT_TICKS"];
 /// Timeout for a server to reach an expected status. `POLL` is the polling interval.
 pub const MAX_WAIT: Duration = Duration::from_secs(90);
 pub const POLL: Duration = Duration::from_millis(20);
@@ -41,7 +39,6 @@ pub struct Member {
     pub name: &'static str,
     pub address: SocketAddr,
     pub dir: PathBuf,
-    pub traits: AgentOptions,
     pub process: Option<Process>,
 }
 
@@ -78,12 +75,7 @@ impl Units for NoUnits {
 /// In a process started by [`Member::command`], runs an agent and returns its exit status. Otherwise returns `None`.
 pub fn be_member() -> Option<ExitCode> {
     let config = std::env::var_os(CONFIG)?;
-    let [election_ticks, heartbeat_ticks] = TICKS.map(|variable| {
-        let ticks = std::env::var(variable).expect("the parent process sets the variable");
-        ticks.parse().expect("the value is a number")
-    });
-    let traits = AgentOptions { election_ticks, heartbeat_ticks, ..AgentOptions::default() };
-    Some(blixard_daemon::agent::run(config.as_ref(), traits, async |_| Ok(NoUnits::default())))
+    Some(blixard_daemon::agent::run(config.as_ref(), AgentOptions::default(), async |_| Ok(NoUnits::default())))
 }
 
 impl Member {
@@ -97,7 +89,7 @@ impl Member {
     }
 
     pub fn new(dir: &Path, name: &'static str) -> Self {
-        Self { name, address: free_address(), dir: dir.join(name), traits: AgentOptions::default(), process: None }
+        Self { name, address: free_address(), dir: dir.join(name), process: None }
     }
 
     /// Creates the member's directory with a configuration that lists `servers`.
@@ -144,8 +136,6 @@ impl Member {
     pub fn command(&self) -> Command {
         let mut command = Command::new(std::env::current_exe().expect("the executable's path is available"));
         command.args(MEMBER_ARGUMENTS).env(CONFIG, self.dir.join("config.toml"));
-        let AgentOptions { election_ticks, heartbeat_ticks, .. } = self.traits;
-        command.envs(TICKS.into_iter().zip([election_ticks, heartbeat_ticks].map(|ticks| ticks.to_string())));
         // The server logs to its own file, not to the journal.
         command.env_remove("JOURNAL_STREAM").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
         command

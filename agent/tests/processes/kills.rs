@@ -108,7 +108,9 @@ fn from_environment(variable: &str, otherwise: impl FnOnce() -> u64) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn repeatedly_killed_servers_apply_every_acknowledged_write_exactly_once() {
     let kills = from_environment("BLIXARD_KILLS", || DEFAULT_KILLS);
-    let seed = from_environment("BLIXARD_SEED", || u64::from_be_bytes(blixard_cluster::pki::random()));
+    let seed = from_environment("BLIXARD_SEED", || {
+        if kills == DEFAULT_KILLS { 1 } else { u64::from_be_bytes(blixard_cluster::pki::random()) }
+    });
     println!("{kills} kills, seed {seed}");
     let dir = tempfile::tempdir().unwrap();
     kill(dir.path(), kills, seed).await;

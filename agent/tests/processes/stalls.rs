@@ -10,8 +10,6 @@ use blixard_testkit::process::Process;
 use crate::start;
 use crate::writer::Writers;
 
-/// Two seconds, so that a busy machine causes no election.
-const ELECTION_TICKS: u16 = 200;
 /// A leader checks its quorum once per election timeout, so it takes two timeouts to miss all followers.
 const STALL: &str = "5s";
 
@@ -51,28 +49,36 @@ async fn stall(members: &[&Member]) {
     }
 }
 
-async fn assert_no_election(stalls_leader: bool) {
+#[derive(Clone, Copy, PartialEq)]
+enum Stalled {
+    Leader,
+    Followers,
+}
+
+/// Returns the cluster before and after a stall under load.
+async fn around_stall(stalled: Stalled) -> [proto::Cluster; 2] {
     let dir = tempfile::tempdir().unwrap();
     let mut members = Member::write(dir.path(), ["alpha", "beta", "gamma"]);
-    for member in &mut members {
-        member.traits.election_ticks = ELECTION_TICKS;
-    }
     let identity = Member::bootstrap(&mut members, start).await;
     let mut writers = Writers::start(1, &members, &identity);
     writers.wait_for_writes(100).await;
     let before = cluster_status(&members[0]).await;
+    let stalls_leader = stalled == Stalled::Leader;
     stall(&members.iter().filter(|member| (member.name == before.leader) == stalls_leader).collect::<Vec<_>>()).await;
     writers.wait_for_writes(100).await;
     writers.stop().await;
-    assert_eq!(cluster_status(&members[0]).await.term, before.term);
+    [before, cluster_status(&members[0]).await]
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stalled_sync_on_the_leader_causes_no_election() {
-    assert_no_election(true).await;
+async fn a_leader_whose_sync_stalls_gives_way() {
+    let [before, after] = around_stall(Stalled::Leader).await;
+    assert_ne!(after.leader, before.leader);
+    assert_eq!(after.term, before.term + 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_sync_on_all_followers_causes_no_election() {
-    assert_no_election(false).await;
+    let [before, after] = around_stall(Stalled::Followers).await;
+    assert_eq!(after.term, before.term);
 }

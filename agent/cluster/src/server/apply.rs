@@ -16,7 +16,6 @@ use blixard_core::types::{Level, NodeId, Term};
 use blixard_sys::memory;
 
 use super::local_view::LocalView;
-use super::reads::Read;
 use super::{AttemptError, Server, Waiter, background_apply};
 use crate::store::StoreError;
 use crate::wal::WalError;
@@ -104,7 +103,7 @@ impl Server {
     pub(super) fn process_ready(&mut self) -> Result<(), NodeError> {
         self.request_read_index();
         self.apply(Vec::new())?;
-        self.serve_reads();
+        self.reads.serve_barriers(self.applied);
         loop {
             if let Some(install) = self.installing.take() {
                 if !self.apply_queue.is_idle() || !self.wal_writer.is_idle() || !self.checkpointer.is_idle() {
@@ -124,9 +123,11 @@ impl Server {
                 batch.write.into_iter().for_each(|write| self.wal_writer.add(write));
                 self.apply(batch.committed)?;
                 for (read, index) in batch.reads {
-                    self.reads.confirmed(read, index);
+                    for heartbeats in self.reads.confirm(read, index) {
+                        self.grant_leases(heartbeats);
+                    }
                 }
-                self.serve_reads();
+                self.reads.serve_barriers(self.applied);
                 self.request_read_index();
                 if batch.install.is_some() {
                     self.installing = batch.install;
@@ -207,6 +208,7 @@ impl Server {
             self.wal_writer.add(record);
         }
         if changed.members {
+            self.fit_timeouts_to_leases();
             self.lead.next_membership_tick = self.ticks;
             self.unpublished = Some(self.applied);
             self.watchers.notify_all();
@@ -366,17 +368,6 @@ impl Server {
 
     fn position(&self) -> Position {
         Position { index: self.applied, term: self.applied_term.0 }
-    }
-
-    fn serve_reads(&mut self) {
-        let mut ready = self.early_heartbeats();
-        ready.extend(self.reads.take_ready(self.applied));
-        for read in ready {
-            match read {
-                Read::Barrier(waiting) => waiting.answer(()),
-                Read::Heartbeats(heartbeats) => self.grant_leases(heartbeats),
-            }
-        }
     }
 
     fn request_read_index(&mut self) {

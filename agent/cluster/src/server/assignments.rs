@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::state::Assignment;
 use blixard_core::types::{NodeId, RaftId};
@@ -17,6 +17,8 @@ use crate::transport::AssignmentStream;
 /// A server closes its workers' streams after this long without a leader, because it may be partitioned from the other
 /// servers. A successful election takes less time.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Likewise after a sync has been pending for this long, because the server applies nothing meanwhile.
+const STALLED_DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change counter for each watching node. Clones share the counters.
 #[derive(Clone, Default)]
@@ -77,12 +79,21 @@ impl Handle {
                     news = changes.changed() => news.ok()?,
                     // This server receives no updates, and another server may be more current.
                     () = wait_leaderless(handle.leaders.clone(), LEADERLESS_TIMEOUT) => return None,
+                    () = handle.wait_for_stalled_disk() => return None,
                 }
             }
         });
         let (sender, mut to_send) = mpsc::channel(1);
         runtime.spawn(forward_assignments(assignments, sender));
         Ok(stream::poll_fn(move |context| to_send.poll_recv(context)).boxed())
+    }
+
+    async fn wait_for_stalled_disk(&self) {
+        loop {
+            let pending = self.latency().borrow().syncs.pending(Instant::now());
+            let Some(left) = STALLED_DISK_TIMEOUT.checked_sub(pending) else { return };
+            tokio::time::sleep(left).await;
+        }
     }
 }
 

@@ -22,13 +22,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
+use std::time::Instant;
 
 use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, Write};
 use blixard_core::state::{RowChange, Table};
 use blixard_sys::background;
+use tokio::sync::watch;
 
 use super::snapshot::drop_in_background;
 use super::{Input, NodeError};
+use crate::latency::Latency;
 use crate::store::{CheckpointReader, Store, StoreError};
 use crate::wal::{Wal, WalError};
 
@@ -57,11 +60,18 @@ pub(crate) struct WalWritten {
 }
 
 impl WalWriter {
-    pub(super) fn new(wal: Wal, inbox: Inbox) -> Self {
+    pub(super) fn new(wal: Wal, inbox: Inbox, latency: watch::Sender<Latency>) -> Self {
         let (thread, jobs) = channel::<WalJob>();
         let work = move || {
             for WalJob { mut wal, writes, release_before } in jobs {
+                let needs_sync = writes.iter().any(Write::needs_sync);
+                if needs_sync {
+                    latency.send_modify(|latency| latency.syncs.begin(Instant::now()));
+                }
                 let result = wal.release_before(release_before).and_then(|()| Write::write_all(writes, &mut wal));
+                if needs_sync {
+                    latency.send_modify(|latency| latency.syncs.finish(Instant::now()));
+                }
                 let written = WalWritten { wal, result };
                 if inbox.blocking_send(Input::WalWritten(Box::new(written))).is_err() {
                     return;
@@ -225,6 +235,11 @@ impl Checkpointer {
     /// Returns the store, unless the store thread has it. Pending rows are not included.
     pub(super) fn store(&mut self) -> Option<&mut Store> {
         self.store.as_mut()
+    }
+
+    /// Closes the store, which must be idle.
+    pub(super) async fn close(&mut self) {
+        self.store.take().expect("no checkpoint is in progress").close().await;
     }
 
     /// Discards the rows that a snapshot replaces.

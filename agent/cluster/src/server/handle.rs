@@ -19,6 +19,7 @@ use super::local_view::{RaftStatus, SharedView};
 use super::proposals::{Client, PROPOSAL_TIMEOUT, ProposeError};
 use super::snapshot::SnapshotRequest;
 use super::{CommonParts, Input, Introduced, Notifications, Waiter};
+use crate::latency::Latency;
 use crate::transport::{
     ApiResponse, CertificateStatus, Directory, Member, PeerEvent, ProxyError, ReplayRequest, SnapshotRows, Transport,
 };
@@ -41,6 +42,8 @@ pub struct Handle {
     /// Lagging servers last reported by the leader.
     pub(super) lagging: watch::Sender<Vec<NodeId>>,
     margins: watch::Sender<Margins>,
+    latency: watch::Sender<Latency>,
+    is_stopping: watch::Sender<bool>,
     pub(super) transport: Arc<Transport>,
     pub(super) directory: watch::Receiver<Arc<Directory>>,
     pub(super) client: Arc<Client>,
@@ -72,6 +75,8 @@ impl Handle {
             outlook: watch::Sender::default(),
             lagging: watch::Sender::default(),
             margins: watch::Sender::default(),
+            latency: watch::Sender::default(),
+            is_stopping: watch::Sender::default(),
             transport: common.transport.clone(),
             directory: common.directory.subscribe(),
             client: Arc::new(Client::new(common.client)),
@@ -96,6 +101,11 @@ impl Handle {
     /// Returns the margins of this node's lease, which the lease renewer records.
     pub fn margins(&self) -> &watch::Sender<Margins> {
         &self.margins
+    }
+
+    /// Returns this host's sync times and round trips.
+    pub fn latency(&self) -> &watch::Sender<Latency> {
+        &self.latency
     }
 
     pub fn transport(&self) -> &Transport {
@@ -202,7 +212,7 @@ impl Handle {
         view.status.leader.is_some() && view.status.leader == view.status.raft
     }
 
-    /// Transfers leadership to `to`, or by default to the most up-to-date server, and waits for it to take effect.
+    /// Transfers leadership to `to`, or by default to the most suitable server, and waits for it to take effect.
     ///
     /// # Errors
     /// Returns a message for the user.
@@ -225,6 +235,17 @@ impl Handle {
     pub async fn stop(&self) {
         // A full inbox drains quickly, so this message waits for capacity instead of being dropped.
         let _ = self.inbox.send(Input::Stop).await;
+    }
+
+    /// Announces that the agent is about to exit. The loop keeps running until [`Self::stop`].
+    pub fn announce_stop(&self) {
+        self.is_stopping.send_replace(true);
+    }
+
+    /// Waits until [`Self::announce_stop`] has been called.
+    pub async fn wait_until_stopping(&self) {
+        // This handle holds the sender.
+        let _ = self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await;
     }
 
     /// Sends the input that `input` builds around a response channel, and waits for the response.

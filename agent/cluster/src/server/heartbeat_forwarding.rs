@@ -6,7 +6,7 @@
 //! as long as it can reach a server that can reach the leader.
 //!
 //! ```text
-//!   Lease, Beat ──▶ queue ── one batch at a time ──▶ this node's loop, if it is the leader
+//!   Lease, Beat ──▶ queue ────── in batches ───────▶ this node's loop, if it is the leader
 //!                                              └───▶ the remote leader
 //! ```
 
@@ -17,6 +17,7 @@ use std::time::Duration;
 use blixard_core::types::NodeId;
 use blixard_core::upgrade::AgentInfo;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{AssignmentWatchers, Handle};
@@ -26,6 +27,8 @@ use crate::transport::{BatchResponse, Beat, Denials, Heartbeat, LeaseError};
 const QUEUE_CAPACITY: usize = 16_384;
 /// Maximum number of heartbeats forwarded in one call.
 const MAX_BATCH: usize = 4096;
+/// How long a batch waits for the responses to earlier ones. On a slow link, several calls then overlap.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which a server reports its own agent to the leader, which may have changed.
 const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,6 +60,8 @@ impl WorkerService {
 /// Forwards queued heartbeats and reports this node's own agent until the future is dropped.
 pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartbeat>) {
     let mut batch = Vec::new();
+    let mut calls = JoinSet::new();
+    let mut last_leader = None;
     let mut report_at = Instant::now();
     loop {
         tokio::select! {
@@ -75,17 +80,11 @@ pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartb
         if batch.is_empty() {
             continue;
         }
-        let outcome = handle.forward_batch(batch.iter().map(|queued| queued.heartbeat).collect()).await;
-        let (leader, denials) = match outcome {
-            Ok((leader, denials)) => (Ok(leader), denials),
-            Err(error) => (Err(error), Vec::new()),
-        };
-        let denials = denials.into_iter().chain(std::iter::repeat(None));
-        for (QueuedHeartbeat { answer, .. }, denial) in batch.drain(..).zip(denials) {
-            let answered = denial.map_or_else(|| leader.clone(), |why| Err(LeaseError::Denied(why)));
-            // The caller may not be waiting for a response.
-            let _ = answer.map(|answer| answer.send(answered));
-        }
+        // A server forgets its leader after a second without Raft messages, but may still reach it with this call.
+        last_leader = handle.leader().or(last_leader);
+        calls.spawn(handle.clone().forward_batch(last_leader, std::mem::take(&mut batch)));
+        let all_completed = async { while calls.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(MAX_BATCH_DELAY, all_completed).await;
     }
 }
 
@@ -93,7 +92,7 @@ impl Handle {
     /// Forwards a node's heartbeat to the leader, which renews the lease if requested. Returns the leader.
     ///
     /// # Errors
-    /// Fails within a few seconds. Returns `NoLeader` if this node is not a server.
+    /// Fails within about the renewal timeout. Returns `NoLeader` if this node is not a server.
     pub async fn forward_heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError> {
         let (answer, answered) = oneshot::channel();
         self.queue(QueuedHeartbeat { heartbeat, answer: Some(answer) })?;
@@ -122,31 +121,44 @@ impl Handle {
         self.leaders.borrow().and_then(|raft| self.directory.borrow().node_of(raft))
     }
 
-    async fn forward_batch(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
-        let passed = self.send_to_leader(heartbeats).await;
+    /// Sends a batch to `leader`, and responds to its callers.
+    async fn forward_batch(self, leader: Option<NodeId>, batch: Vec<QueuedHeartbeat>) {
+        let outcome = self.send_to_leader(leader, batch.iter().map(|queued| queued.heartbeat).collect()).await;
         if let Some(serving) = &self.serving {
-            serving.reaches_leader.store(passed.is_ok(), Ordering::Relaxed);
+            serving.reaches_leader.store(outcome.is_ok(), Ordering::Relaxed);
         }
-        passed
+        let (leader, denials) = match outcome {
+            Ok((leader, denials)) => (Ok(leader), denials),
+            Err(error) => (Err(error), Vec::new()),
+        };
+        let denials = denials.into_iter().chain(std::iter::repeat(None));
+        for (QueuedHeartbeat { answer, .. }, denial) in batch.into_iter().zip(denials) {
+            let answered = denial.map_or_else(|| leader.clone(), |why| Err(LeaseError::Denied(why)));
+            // The caller may not be waiting for a response.
+            let _ = answer.map(|answer| answer.send(answered));
+        }
     }
 
-    async fn send_to_leader(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
-        let mut leaders = self.leaders.clone();
-        // Mark before looking up the leader, so that no change is missed.
-        leaders.mark_unchanged();
+    async fn send_to_leader(
+        &self,
+        leader: Option<NodeId>,
+        heartbeats: Vec<Heartbeat>,
+    ) -> Result<(NodeId, Denials), LeaseError> {
         if self.is_leader() {
             return Ok((self.node(), self.handle_heartbeats(heartbeats).await?));
         }
-        let to = self.leader().ok_or(LeaseError::NoLeader)?;
+        let to = leader.filter(|leader| *leader != self.node()).ok_or(LeaseError::NoLeader)?;
+        let raft = self.directory.borrow().get(to).and_then(|member| member.raft);
+        let mut leaders = self.leaders.clone();
         tokio::select! {
-            passed = self.transport.forward_heartbeats(to, &heartbeats) => {
+            passed = self.transport.forward_heartbeats(to, &heartbeats, self.lease_terms().renewal_timeout()) => {
                 let BatchResponse { denials, pending_upgrade: outlook, lagging: straying } = passed?;
                 self.outlook.send_replace(outlook);
                 self.lagging.send_replace(straying);
                 Ok((to, denials))
             }
             // Retry with the new leader rather than wait for the call to the old one to time out.
-            _ = leaders.changed() => Err(LeaseError::NoLeader),
+            _ = leaders.wait_for(|known| known.is_some() && *known != raft) => Err(LeaseError::NoLeader),
         }
     }
 }
@@ -191,6 +203,9 @@ mod tests {
         let (unanswered, ()) = tokio::join!(handle.forward_heartbeat(renewal(7, UNANSWERED)), async {
             wait_for("a request to the leader", || (), || heartbeat_count() > before).await;
             notifications.leader.send_replace(None);
+            let overlapping = handle.forward_heartbeat(renewal(8, NodeEpoch(3))).await;
+            assert_eq!(overlapping, denied("8 at 3"), "the last known leader gets the next batch");
+            notifications.leader.send_replace(Some(raft(1)));
         });
         assert_eq!(unanswered, Err(LeaseError::NoLeader));
         notifications.leader.send_replace(Some(raft(0)));

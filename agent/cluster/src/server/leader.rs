@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::command::{Command, CommandResponse, Entry, Reply};
-use blixard_core::driver::{Role, Status};
+use blixard_core::driver::{Role, Transfer, TransferReason};
 use blixard_core::refusal::Refusal;
 use blixard_core::schedule::maintenance::admission::{self, InFlight};
 use blixard_core::schedule::maintenance::{reboots, shutdown};
@@ -31,33 +31,6 @@ const BOOTSTRAP_TIMEOUT_TICKS: u64 = 1000;
 /// Maximum time that the scheduler searches without a decision before it yields to the event loop.
 const SCHEDULE_TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// How long a stopping leader waits for its leadership transfer to complete.
-const TRANSFER_TIMEOUT_TICKS: u64 = 100;
-
-/// Next step of a node that is shutting down.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ShutdownStep {
-    Exit,
-    Wait,
-    /// Start a leadership transfer once, then wait until the other server is the leader.
-    Transfer(RaftId),
-}
-
-/// Returns the next step of a node whose shutdown was requested `ticks` ago.
-///
-/// A newly elected leader has no responses yet and must wait to learn which servers are active. If none respond,
-/// Raft's next quorum check makes it step down.
-pub(super) fn shutdown_step(status: &Status, ticks: u64) -> ShutdownStep {
-    let voters = &status.membership.voters;
-    if status.soft.role != Role::Leader || voters.len() < 2 || ticks >= TRANSFER_TIMEOUT_TICKS {
-        return ShutdownStep::Exit;
-    }
-    match membership::successor(status.peers.iter().filter(|peer| voters.contains(&peer.id))) {
-        Some(peer) if ticks > 0 => ShutdownStep::Transfer(peer),
-        _ => ShutdownStep::Wait,
-    }
-}
-
 /// In-memory state of a leader, valid for one term.
 pub(super) struct LeaderState {
     /// Whether anything changed since the last scheduler pass started.
@@ -66,7 +39,8 @@ pub(super) struct LeaderState {
     clock: ClockMonitor,
     /// The unapplied entries that a check of the disruption budget must wait for.
     pub in_flight: InFlight,
-    pub transferring: bool,
+    /// The leadership transfer in progress, or the one that has ended this term.
+    pub transfer: Option<Transfer>,
     /// Decisions that are not applied yet. Later decisions must see their effects.
     pending_decisions: Vec<oneshot::Receiver<Result<CommandResponse, super::AttemptError>>>,
     /// Tick of the next check for unreachable nodes.
@@ -89,7 +63,7 @@ impl LeaderState {
             pass: Pass::finished(),
             clock: ClockMonitor::default(),
             in_flight: InFlight::default(),
-            transferring: false,
+            transfer: None,
             pending_decisions: Vec::new(),
             next_liveness_tick: 0,
             next_membership_tick: 0,
@@ -102,7 +76,7 @@ impl LeaderState {
 
 impl Server {
     pub(super) fn run_leader_tasks(&mut self) {
-        if !self.may_decide() || self.lead.transferring {
+        if !self.may_decide() || self.driver.transfer().is_some() {
             return;
         }
         self.lead
@@ -258,6 +232,23 @@ impl Server {
         Ok(peer)
     }
 
+    /// Records the driver's leadership transfer, and logs one that it has started by itself.
+    pub(super) fn record_transfer(&mut self) {
+        let transfer = self.driver.transfer();
+        if !self.is_leader() || self.lead.transfer == transfer {
+            return;
+        }
+        self.lead.transfer = transfer;
+        let Some(Transfer { to: peer, reason, .. }) = transfer else { return };
+        match reason {
+            TransferReason::Requested => {}
+            TransferReason::Stopping => tracing::info!(%peer, "transferring leadership"),
+            TransferReason::DiskStalled => {
+                tracing::warn!(%peer, "transferring leadership because this host's disk has stalled");
+            }
+        }
+    }
+
     /// Returns whether the leader must apply more entries before it can check `command`.
     pub(super) fn must_delay(&self, command: &Command) -> bool {
         let stops_instance =
@@ -347,55 +338,4 @@ impl Server {
 pub fn ticks_of(seconds: u32) -> u64 {
     let ticks = Duration::from_secs(seconds.into()).as_millis() / TICK.as_millis();
     u64::try_from(ticks).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use blixard_core::driver::{Membership, Peer, SoftState};
-
-    use super::*;
-
-    /// Returns the status of a leader with two other voters, of which the second has the longer log, and a learner
-    /// whose log is longer still.
-    fn status(active: [bool; 2]) -> Status {
-        let peer = |id, matched, recently_active| Peer { id: RaftId(id), matched, recently_active, caught_up: true };
-        Status {
-            soft: SoftState { role: Role::Leader, leader: Some(RaftId(1)) },
-            term: 1,
-            commit: 9,
-            applied: 9,
-            first_index: 1,
-            last_index: 9,
-            membership: Membership {
-                voters: BTreeSet::from([1, 2, 3].map(RaftId)),
-                learners: BTreeSet::from([RaftId(4)]),
-            },
-            peers: vec![peer(2, 7, active[0]), peer(3, 8, active[1]), peer(4, 9, true)],
-        }
-    }
-
-    #[test]
-    fn leadership_goes_to_the_most_up_to_date_active_voter() {
-        assert_eq!(shutdown_step(&status([true, true]), 1), ShutdownStep::Transfer(RaftId(3)));
-        assert_eq!(shutdown_step(&status([true, false]), 1), ShutdownStep::Transfer(RaftId(2)));
-    }
-
-    #[test]
-    fn a_stopping_leader_waits_for_an_active_voter_until_the_timeout() {
-        assert_eq!(shutdown_step(&status([false, false]), 1), ShutdownStep::Wait);
-        assert_eq!(shutdown_step(&status([false, false]), TRANSFER_TIMEOUT_TICKS), ShutdownStep::Exit);
-        assert_eq!(shutdown_step(&status([true, true]), TRANSFER_TIMEOUT_TICKS), ShutdownStep::Exit);
-    }
-
-    #[test]
-    fn a_follower_or_sole_voter_exits_immediately() {
-        let mut follower = status([false, false]);
-        follower.soft.role = Role::Follower;
-        assert_eq!(shutdown_step(&follower, 0), ShutdownStep::Exit);
-        let mut alone = status([false, false]);
-        alone.membership.voters = BTreeSet::from([RaftId(1)]);
-        assert_eq!(shutdown_step(&alone, 0), ShutdownStep::Exit);
-    }
 }

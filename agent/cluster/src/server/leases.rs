@@ -1,19 +1,13 @@
 //! Lease renewal on every node, and lease expiry on the leader.
 
-use std::time::Duration;
-
-use blixard_core::types::{NodeEpoch, NodeId};
+use blixard_core::types::{LeaseTerms, NodeEpoch, NodeId};
 use blixard_sys::boot_time;
 use tokio::time::Instant;
 
-use super::reads::{Heartbeats, Read};
+use super::reads::Heartbeats;
 use super::{AttemptError, Handle, Input, Server, UNREACHABLE_TICKS, Waiter};
 use crate::transport::{Denials, Heartbeat, LeaseError};
 
-/// Timeout for a quorum to confirm a batch of heartbeats.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of `NoLeader` responses, as during an election, after which another server is tried.
-const MAX_MISSES: usize = 4;
 /// Hosts move their renewals off the leader after between one and two times this many renewals by the same leader. The
 /// move is staggered, because each host may have to open a connection.
 const OFFLOAD_AFTER_RENEWALS: usize = 120;
@@ -25,95 +19,96 @@ pub(crate) struct RenewalHistory {
     pub leader: Option<NodeId>,
     /// Server that forwarded the last successful renewal.
     pub last_server: Option<NodeId>,
-    /// Weighted failures since the last renewal. Every [`MAX_MISSES`] of them select the next server.
-    pub misses: usize,
+    /// The requests since the last successful renewal, including outstanding ones. Each goes to the next server.
+    pub attempts: usize,
     /// Leader of the last renewals, and the number of consecutive renewals by it.
     pub leader_streak: Option<(NodeId, usize)>,
 }
 
-/// Server to use for the next renewal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct ServerChoice {
-    server: NodeId,
-    /// Whether the server was chosen to offload the leader, which also handles the renewals forwarded by other servers.
-    offloads_leader: bool,
-}
-
 impl RenewalHistory {
-    /// Chooses the server for the next renewal of `own`: first the followed server, then the last successful one,
+    /// Chooses the server for the next request of `own`: first the followed server, then the last successful one,
     /// then the others. The followed server may be partitioned from the leader or from this node.
-    fn choose_server(self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<ServerChoice> {
-        let preferred = [followed, self.last_server].into_iter().flatten().filter(|server| servers.contains(server));
+    fn next_server(&mut self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<NodeId> {
+        let preferred = [self.offload_target(own, followed, servers), followed, self.last_server];
         let mut order: Vec<NodeId> = Vec::new();
-        for server in preferred.chain(servers.iter().copied()) {
-            if !order.contains(&server) {
-                order.push(server);
+        for server in preferred.iter().flatten().chain(servers) {
+            if servers.contains(server) && !order.contains(server) {
+                order.push(*server);
             }
         }
-        let usual = *order.get((self.misses / MAX_MISSES).checked_rem(order.len())?)?;
-        let own = usize::try_from(own.0).unwrap_or_default();
-        let has_led = self.leader_streak.is_some_and(|(leader, times)| {
-            leader == usual && times >= OFFLOAD_AFTER_RENEWALS + own % OFFLOAD_AFTER_RENEWALS
-        });
-        // Nodes that follow the leader spread across all other servers.
-        let mut others: Vec<NodeId> = servers.iter().copied().filter(|server| has_led && *server != usual).collect();
-        others.sort_unstable();
-        let other = (own / servers.len()).checked_rem(others.len()).map(|at| others[at]);
-        Some(ServerChoice { server: other.unwrap_or(usual), offloads_leader: other.is_some() })
+        let server = order[self.attempts.checked_rem(order.len())?];
+        self.attempts += 1;
+        Some(server)
     }
 
-    fn after(
-        self,
-        ServerChoice { server, offloads_leader: relieves }: ServerChoice,
-        renewed: &Result<NodeId, LeaseError>,
-    ) -> Self {
-        let misses = match renewed {
+    /// Returns another server if `own` follows a stable leader, which also handles all forwarded renewals.
+    fn offload_target(self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<NodeId> {
+        let own = usize::try_from(own.0).unwrap_or_default();
+        let (leader, times) = self.leader_streak?;
+        if followed != Some(leader) || times < OFFLOAD_AFTER_RENEWALS + own % OFFLOAD_AFTER_RENEWALS {
+            return None;
+        }
+        // Nodes that follow the leader spread across all other servers.
+        let mut others: Vec<NodeId> = servers.iter().copied().filter(|server| *server != leader).collect();
+        others.sort_unstable();
+        Some(others[own.checked_div(servers.len())?.checked_rem(others.len())?])
+    }
+
+    fn record(&mut self, server: NodeId, renewed: &Result<NodeId, LeaseError>) {
+        match renewed {
             Ok(leader) => {
-                let times = self.leader_streak.filter(|(led, _)| led == leader).map_or(0, |(_, times)| times);
-                let led = Some((*leader, times.saturating_add(1)));
-                return Self { leader: Some(*leader), last_server: Some(server), misses: 0, leader_streak: led };
+                let streak = self.leader_streak.filter(|(led, _)| led == leader && self.attempts == 1);
+                let leader_streak = Some((*leader, streak.map_or(1, |(_, times)| times.saturating_add(1))));
+                *self = Self { leader: Some(*leader), last_server: Some(server), attempts: 0, leader_streak };
             }
-            // After a failed attempt to offload the leader, go straight back to the leader.
-            Err(_) if relieves => 0,
-            Err(LeaseError::Denied(_)) => 0,
-            Err(LeaseError::NoLeader) => self.misses + 1,
-            Err(LeaseError::Unreachable { .. }) => self.misses + MAX_MISSES,
-        };
-        Self { leader: None, misses, leader_streak: None, ..self }
+            Err(LeaseError::Denied(_)) => *self = Self { last_server: self.last_server, ..Self::default() },
+            Err(LeaseError::NoLeader | LeaseError::Unreachable { .. }) => self.leader = None,
+        }
     }
 }
 
 impl Handle {
-    /// Renews this node's lease with the leader. The lease period counts from before this call.
+    /// Renews this node's lease with the leader. The lease period counts from before this call. Calls may overlap, and
+    /// on a worker they then use different servers.
     ///
     /// # Errors
-    /// Fails within a few seconds.
-    pub async fn renew_lease(&self, epoch: NodeEpoch) -> Result<(), LeaseError> {
+    /// Fails within about the renewal timeout.
+    pub async fn renew_lease(&self, epoch: NodeEpoch, terms: LeaseTerms) -> Result<(), LeaseError> {
         if self.serving.is_some() {
             return self
                 .forward_heartbeat(Heartbeat { node: self.node(), epoch: Some(epoch), agent: self.agent() })
                 .await
                 .map(drop);
         }
-        let last = *self.renewals.borrow();
         let followed = *self.followed.borrow();
         let mut servers = self.servers();
         // Different nodes start with different servers.
         let own = usize::try_from(self.node().0).unwrap_or_default();
         let first = own.checked_rem(servers.len()).unwrap_or_default();
         servers.rotate_left(first);
-        let by = last.choose_server(self.node(), followed, &servers).ok_or(LeaseError::NoLeader)?;
-        let renewed = self.transport.renew_lease(by.server, epoch, self.agent()).await;
-        self.renewals.send_replace(last.after(by, &renewed));
+        let mut server = None;
+        // Watchers are notified only of results.
+        self.renewals.send_if_modified(|history| {
+            server = history.next_server(self.node(), followed, &servers);
+            false
+        });
+        let server = server.ok_or(LeaseError::NoLeader)?;
+        let renewed = self.transport.renew_lease(server, epoch, self.agent(), terms.renewal_timeout()).await;
+        self.renewals.send_modify(|history| history.record(server, &renewed));
         renewed.map(drop)
+    }
+
+    /// Returns the cluster's lease terms, on a server.
+    pub(super) fn lease_terms(&self) -> LeaseTerms {
+        self.view.read().state.settings().lease
     }
 
     /// On the leader, handles heartbeats that nodes sent to this server or to another.
     ///
     /// # Errors
-    /// `NoLeader` if this node is not the leader, or no quorum confirms its leadership within a second.
+    /// `NoLeader` if this node is not the leader, or no quorum confirms its leadership within the renewal timeout.
     pub async fn handle_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
-        let deadline = (Instant::now() + QUORUM_TIMEOUT).into_std();
+        let deadline = (Instant::now() + self.lease_terms().renewal_timeout()).into_std();
         let input = |answer| Input::Heartbeats(Heartbeats { heartbeats, waiting: Waiter { deadline, answer } });
         match self.request(input).await {
             Ok(Ok(denials)) => Ok(denials),
@@ -123,6 +118,13 @@ impl Handle {
 }
 
 impl Server {
+    /// Passes the shortest lease of any host to the driver. A host keeps its terms until it arms its fence again.
+    pub(super) fn fit_timeouts_to_leases(&mut self) {
+        let view = self.view.read();
+        let held = view.state.nodes().values().filter_map(|node| Some(node.lease.arming()?.terms));
+        self.driver.set_lease_terms(held.min_by_key(|terms| terms.margin()).unwrap_or_default());
+    }
+
     /// Fails over the automatic instances of nodes whose leases have expired. If many nodes are unreachable at once, a
     /// network failure is more likely than node failures, and failover is deferred.
     pub(super) fn expire_leases(&mut self) {
@@ -135,14 +137,11 @@ impl Server {
         }
     }
 
-    /// Returns the confirmed heartbeats to respond to while a background apply delays later entries, which can take
-    /// longer than a lease. This leader has appended all these entries, so that is as safe as a renewal before they
-    /// commit. A node that has already seen its new epoch is denied and retries, rather than delay its whole batch.
-    pub(super) fn early_heartbeats(&mut self) -> Vec<Read> {
-        if self.apply_queue.is_blocked && self.may_decide() { self.reads.take_heartbeats() } else { Vec::new() }
-    }
-
     /// Responds to heartbeats after a quorum has confirmed that this node was still the leader after they arrived.
+    ///
+    /// It does not wait for unapplied entries, which a slow disk or a large manifest can delay for longer than a lease.
+    /// This leader has appended all of them, and has marked each node that they fence, so no renewal overtakes such a
+    /// decision. A node that has already seen its new epoch is denied and retries.
     pub(super) fn grant_leases(&mut self, Heartbeats { heartbeats, waiting }: Heartbeats) {
         if !self.may_decide() {
             return waiting.fail(AttemptError::NotLeader(self.driver.soft_state().leader));
@@ -164,50 +163,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_server_is_tried_when_one_is_unreachable_or_repeatedly_has_no_leader() {
-        let answer = |word| match word {
-            'g' => Ok(NodeId(9)),
-            'd' => Err(LeaseError::Denied(String::new())),
-            'n' => Err(LeaseError::NoLeader),
-            _ => Err(LeaseError::Unreachable { to: NodeId(1), reason: String::new() }),
-        };
-        let after = |by, words: &str| {
-            let by = ServerChoice { server: NodeId(by), offloads_leader: false };
-            words.chars().map(answer).fold(RenewalHistory::default(), |last, of| last.after(by, &of))
-        };
+    fn each_request_goes_to_the_next_server_until_the_leader_responds() {
         let servers = [3, 1, 2, 4].map(NodeId);
-        let next =
-            |renewed: RenewalHistory| renewed.choose_server(NodeId(7), Some(NodeId(1)), &servers).map(|by| by.server.0);
-        let cases = [("", 1), ("u", 3), ("uu", 2), ("uuuu", 1), ("nnn", 1), ("nnnn", 3), ("nnnng", 1), ("ud", 1)];
-        for (words, server) in cases {
-            assert_eq!(next(after(1, words)), Some(server), "after {words:?}");
-        }
-        assert_eq!(next(after(4, "gu")), Some(4), "the last successful server is tried second");
-        assert_eq!(next(after(9, "gu")), Some(3), "a former server is skipped");
-        assert_eq!((after(1, "ug").leader, after(1, "gn").leader), (Some(NodeId(9)), None));
-        assert_eq!(after(1, "").choose_server(NodeId(7), None, &[]), None);
+        let next = |history: &mut RenewalHistory| history.next_server(NodeId(7), Some(NodeId(1)), &servers).unwrap().0;
+        let mut history = RenewalHistory::default();
+        assert_eq!([(); 5].map(|()| next(&mut history)), [1, 3, 2, 4, 1]);
+        history.record(NodeId(4), &Ok(NodeId(9)));
+        assert_eq!((history.leader, next(&mut history)), (Some(NodeId(9)), 1));
+        history.record(NodeId(1), &Err(LeaseError::NoLeader));
+        assert_eq!((history.leader, next(&mut history)), (None, 4), "the last successful server is tried second");
+        history.record(NodeId(4), &Err(LeaseError::Denied(String::new())));
+        assert_eq!(next(&mut history), 1);
+        history.record(NodeId(9), &Ok(NodeId(9)));
+        assert_eq!([(); 2].map(|()| next(&mut history)), [1, 3], "a former server is skipped");
+        assert_eq!(history.next_server(NodeId(7), None, &[]), None);
     }
 
     #[test]
     fn renewals_move_off_a_stable_leader_while_other_servers_can_forward_them() {
-        let leads = NodeId(1);
+        let leader = NodeId(1);
         let servers = [1, 2, 3].map(NodeId);
         for (own, turns_at, to) in [(240, 120, 2), (241, 121, 2), (359, 239, 3)] {
-            let next = |last: RenewalHistory| last.choose_server(NodeId(own), Some(leads), &servers).unwrap();
-            let renew = |last: RenewalHistory, by| last.after(next(last), &Ok(by));
-            let mut last = (0..turns_at).fold(RenewalHistory::default(), |last, _| {
-                assert_eq!(next(last), ServerChoice { server: leads, offloads_leader: false });
-                renew(last, leads)
-            });
-            for _ in 0..3 {
-                assert_eq!(next(last), ServerChoice { server: NodeId(to), offloads_leader: true });
-                last = renew(last, leads);
+            let renew = |history: &mut RenewalHistory, result| {
+                let server = history.next_server(NodeId(own), Some(leader), &servers).unwrap();
+                history.record(server, &result);
+                server
+            };
+            let mut history = RenewalHistory::default();
+            for interruption in [Err(LeaseError::NoLeader), Ok(NodeId(3)), Ok(leader)] {
+                for _ in 0..turns_at {
+                    assert_eq!(renew(&mut history, Ok(leader)), leader);
+                }
+                for result in [Ok(leader), Ok(leader), interruption] {
+                    assert_eq!(renew(&mut history, result), NodeId(to));
+                }
             }
-            assert_eq!(next(renew(last, NodeId(3))).server, leads, "the former leader");
-            let failed =
-                last.after(next(last), &Err(LeaseError::Unreachable { to: NodeId(to), reason: String::new() }));
-            assert_eq!(next(failed), ServerChoice { server: leads, offloads_leader: false });
-            assert_eq!(next(renew(failed, leads)).server, leads, "for the same duration as before");
         }
     }
 }

@@ -210,6 +210,7 @@ impl Server {
         self.wal_writer.add(install.installed(&checkpoint));
         let view = self.view.clone();
         self.publish_directory(&view.read().state);
+        self.fit_timeouts_to_leases();
         tracing::info!(index = position.index, "installed a snapshot");
         self.notifications.assignment.send_modify(|revision| *revision += 1);
         self.notify_changed();

@@ -43,6 +43,10 @@ impl Ticker {
         Self { last: Instant::now(), cpu_time: cpu_time(), max_ticks: max_ticks.into() }
     }
 
+    pub fn set_max_ticks(&mut self, max_ticks: u16) {
+        self.max_ticks = max_ticks.into();
+    }
+
     /// Returns the next input, if any, and the ticks that are due. Waits for an input or for `ahead` ticks, unless
     /// `has_more` says that the loop has pending work.
     pub async fn next<T>(&mut self, inputs: &mut Receiver<T>, has_more: bool, ahead: usize) -> (Option<T>, DueTicks) {

@@ -21,11 +21,6 @@ use super::link::describe;
 use super::peer::{PeerService, status_of};
 use super::{Refused, Shared, Transport, agent_info};
 
-/// Timeout for one lease renewal. After four servers time out, a fifth can still be tried within the shortest lease.
-const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for the leader's response to a batch of heartbeats, as long as no other leader is known.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// A node's heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heartbeat {
@@ -95,13 +90,19 @@ impl Transport {
     /// Renews this node's lease through server `by`. Returns the leader.
     ///
     /// # Errors
-    /// Any error is returned within half a second.
-    pub async fn renew_lease(&self, by: NodeId, epoch: NodeEpoch, agent: AgentInfo) -> Result<NodeId, LeaseError> {
+    /// Any error is returned within `timeout`.
+    pub async fn renew_lease(
+        &self,
+        by: NodeId,
+        epoch: NodeEpoch,
+        agent: AgentInfo,
+        timeout: Duration,
+    ) -> Result<NodeId, LeaseError> {
         let request = LeaseRequest { epoch: epoch.0, agent: agent_info::encode(agent) };
         // The stream is put back only after its response arrives, so that a late response is never matched to another
         // request.
         let last = self.renewals.last().take().filter(|renewing| renewing.by == by);
-        let response = self.call_with_timeout(by, RENEWAL_TIMEOUT, async |mut client| {
+        let response = self.call_with_timeout(by, timeout, async |mut client| {
             if let Some(renewing) = last
                 && let Ok(response) = renewing.request(request).await
             {
@@ -121,8 +122,13 @@ impl Transport {
     /// Forwards the heartbeats of other nodes to server `to`.
     ///
     /// # Errors
-    /// `NoLeader` if `to` is not the leader. Any error is returned within a second.
-    pub async fn forward_heartbeats(&self, to: NodeId, heartbeats: &[Heartbeat]) -> Result<BatchResponse, LeaseError> {
+    /// `NoLeader` if `to` is not the leader. Any error is returned within `timeout`.
+    pub async fn forward_heartbeats(
+        &self,
+        to: NodeId,
+        heartbeats: &[Heartbeat],
+        timeout: Duration,
+    ) -> Result<BatchResponse, LeaseError> {
         let encode = |beat: &Heartbeat| proto::Heartbeat {
             node: beat.node.0,
             epoch: beat.epoch.map(|epoch| epoch.0),
@@ -130,7 +136,7 @@ impl Transport {
         };
         let request = HeartbeatsRequest { heartbeats: heartbeats.iter().map(encode).collect() };
         let reply = self
-            .call_with_timeout(to, FORWARD_TIMEOUT, async |mut client| client.heartbeats(request).await)
+            .call_with_timeout(to, timeout, async |mut client| client.heartbeats(request).await)
             .await?
             .into_inner();
         if reply.not_leader.is_some() || reply.denials.len() != heartbeats.len() {

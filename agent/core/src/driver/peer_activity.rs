@@ -7,31 +7,21 @@ use std::collections::BTreeMap;
 
 use super::{Driver, Role};
 
-/// The current tick, and the tick of each peer's last message while this server was the leader.
-#[derive(Default)]
-pub(super) struct PeerActivity {
-    ticks: u64,
-    last: BTreeMap<u64, u64>,
-}
-
-impl PeerActivity {
-    pub fn tick(&mut self) {
-        self.ticks += 1;
-    }
-}
+/// The tick of each peer's last message while this server was the leader.
+pub(super) type PeerActivity = BTreeMap<u64, u64>;
 
 impl Driver {
     /// Records that a message from server `id` was processed.
     pub(super) fn record_activity(&mut self, id: u64) {
         if self.soft_state().role == Role::Leader && self.raw.raft.prs().get(id).is_some_and(|peer| peer.recent_active)
         {
-            self.peer_activity.last.insert(id, self.peer_activity.ticks);
+            self.peer_activity.insert(id, self.ticks);
         }
     }
 
     /// Returns whether server `id` was active within the last election timeout.
     pub(super) fn is_recently_active(&self, id: u64) -> bool {
-        let timeout = u64::from(self.settings.election_ticks);
-        self.peer_activity.last.get(&id).is_some_and(|last_seen| self.peer_activity.ticks - last_seen <= timeout)
+        let timeout = u64::from(self.settings.paced_election_ticks());
+        self.peer_activity.get(&id).is_some_and(|last_seen| self.ticks - last_seen <= timeout)
     }
 }

@@ -94,6 +94,11 @@ impl Write {
         self.entries.iter().map(|entry| entry.data.len() + size_of::<Entry>()).sum()
     }
 
+    /// Returns whether there is anything to write. Otherwise, its messages only wait for earlier writes.
+    pub fn needs_sync(&self) -> bool {
+        !self.entries.is_empty() || self.hard_state.is_some()
+    }
+
     /// Performs `writes` in order with a single sync. Writes nothing if none of them has data that must be durable.
     ///
     /// # Errors
@@ -266,10 +271,11 @@ impl Driver {
             deferred_messages.append(&mut send);
         } else {
             // A heartbeat response depends only on the term, which is on disk. It must not wait for writes: the leader
-            // treats followers that do not respond as lost, and their disks may be slower than its timeout.
-            send.extend(
-                deferred_messages.extract_if(.., |message| message.msg_type() == MessageType::MsgHeartbeatResponse),
-            );
+            // treats followers that do not respond as lost, and their disks may be slower than its timeout. A read
+            // request depends on nothing.
+            send.extend(deferred_messages.extract_if(.., |message| {
+                matches!(message.msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)
+            }));
         }
         if self.in_flight.is_none() && !must_sync {
             send.append(&mut deferred_messages);

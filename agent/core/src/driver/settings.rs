@@ -1,26 +1,32 @@
-//! Driver settings and election timeouts.
+//! Driver settings, and the timeouts that follow from them.
 
-use crate::types::RaftId;
+use std::time::Duration;
 
-/// Default minimum election timeout. Up to [`ELECTION_JITTER_TICKS`] are added.
-pub const ELECTION_TICKS: u16 = 20;
-/// The range of the random part of the election timeout; long timeouts use half their length instead. To avoid a split
-/// vote, two timeouts need only differ by the duration of a vote, which grows more slowly than the timeout.
-const ELECTION_JITTER_TICKS: u16 = 20;
-/// Default heartbeat interval.
+use crate::types::{LeaseTerms, RaftId};
+
+/// The duration of a tick in the agent.
+pub const TICK: Duration = Duration::from_millis(10);
+/// Default minimum election timeout.
+pub const ELECTION_TICKS: u16 = 100;
+/// Default heartbeat interval. Agents up to version 0.3.0 campaign after four intervals without a heartbeat.
 pub const HEARTBEAT_TICKS: u16 = 5;
+/// The largest factor by which failed elections lengthen the timeout.
+pub(super) const MAX_ELECTION_BACKOFF: usize = 8;
+/// Longer leases lengthen no timeout, because a stop and all changes wait for these.
+const MAX_LEASE_MARGIN_TICKS: u16 = 800;
 
-/// Driver settings. Durations are in ticks, which last 10 ms in the agent.
+/// Driver settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub id: RaftId,
     /// Seeds the election timeouts, and distinguishes this process's reads from earlier ones. Must differ on each
     /// start.
     pub seed: u64,
-    /// Minimum election timeout. The jitter is up to [`ELECTION_JITTER_TICKS`] or half this value, whichever is
-    /// greater, but never more than this value.
+    /// Minimum election timeout. Up to half of it is added as jitter.
     pub election_ticks: u16,
     pub heartbeat_ticks: u16,
+    /// For how long renewals may fail before a lease expires.
+    pub lease_margin_ticks: u16,
     /// Maximum size of a command passed to `Driver::propose`.
     pub max_command_bytes: usize,
     /// Maximum size of the entries in one message. A single entry may exceed it.
@@ -36,13 +42,14 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns the defaults: at 10 ms per tick, heartbeats every 50 ms and an election timeout of 200 to 400 ms.
+    /// Returns the defaults: heartbeats every 50 ms and an election timeout of 1 to 1.5 s.
     pub fn new(id: RaftId, seed: u64) -> Self {
         Self {
             id,
             seed,
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: HEARTBEAT_TICKS,
+            lease_margin_ticks: lease_margin_ticks(LeaseTerms::DEFAULT),
             max_command_bytes: crate::command::MAX_BYTES,
             max_message_bytes: 512 << 10,
             max_inflight_messages: 256,
@@ -58,6 +65,8 @@ impl Settings {
         raft::Config {
             id: self.id.0,
             election_tick: self.election_ticks.into(),
+            // Raft panics on a timeout beyond this.
+            max_election_tick: 2 * MAX_ELECTION_BACKOFF * usize::from(self.election_ticks),
             heartbeat_tick: self.heartbeat_ticks.into(),
             applied,
             max_size_per_msg: self.max_message_bytes,
@@ -76,15 +85,51 @@ impl Settings {
     /// Otherwise the server may campaign before its connections are up. That is harmless: pre-votes do not raise the
     /// term, and servers with an active leader reject them.
     pub(super) fn initial_elapsed_ticks(&self) -> usize {
-        usize::from(self.election_ticks - self.heartbeat_ticks)
+        usize::from(self.election_ticks - self.heartbeat_ticks * self.election_pace())
     }
 
     /// Returns this server's election timeout in `term`, in ticks. Raft would use a thread-local random generator.
     pub(super) fn election_timeout(&self, term: u64) -> usize {
         let mixed = mix(mix(self.seed ^ mix(self.id.0)) ^ term);
-        let spread = u64::from((self.election_ticks / 2).max(ELECTION_JITTER_TICKS).min(self.election_ticks));
+        let spread = u64::from(self.election_ticks.div_ceil(2));
         usize::from(self.election_ticks) + usize::try_from(mixed % spread).expect("the remainder fits in a u16")
     }
+
+    /// Returns by how much the election timer advances per tick. It is 1 unless the lease is shorter than any profile's,
+    /// and keeps the timeout within a quarter of the margin. Raft's own timeout cannot change while it runs.
+    pub(super) fn election_pace(&self) -> u16 {
+        (4 * ELECTION_TICKS).div_ceil(self.lease_margin_ticks)
+    }
+
+    /// Returns the minimum election timeout at the current pace.
+    pub(super) fn paced_election_ticks(&self) -> u16 {
+        self.election_ticks / self.election_pace()
+    }
+
+    /// Returns how long a stopping leader waits in total.
+    pub(super) fn handover_timeout_ticks(&self) -> u64 {
+        self.lease_margin_ticks.into()
+    }
+
+    /// Returns how long the target of a transfer has to catch up and to sync its vote.
+    pub(super) fn transfer_timeout_ticks(&self) -> u64 {
+        u64::from(self.lease_margin_ticks / 2)
+    }
+
+    /// Returns how long a leader waits for its own disk before it gives way.
+    pub(super) fn stall_timeout_ticks(&self) -> u64 {
+        u64::from(self.lease_margin_ticks / 4)
+    }
+
+    /// Returns how long a stopping leader waits for any other voter to respond.
+    pub(super) fn successor_timeout_ticks(&self) -> u64 {
+        u64::from(self.lease_margin_ticks / 8)
+    }
+}
+
+pub(super) fn lease_margin_ticks(terms: LeaseTerms) -> u16 {
+    let ticks = terms.margin().as_millis() / TICK.as_millis();
+    u16::try_from(ticks).unwrap_or(u16::MAX).min(MAX_LEASE_MARGIN_TICKS)
 }
 
 /// The `SplitMix64` finalizer: each input bit flips about half of the output bits.
@@ -119,43 +164,28 @@ mod tests {
     }
 
     #[test]
-    fn new_server_waits_one_heartbeat_then_campaigns_within_one_timeout() {
+    fn new_server_waits_one_heartbeat_then_campaigns_within_the_jitter() {
         let Settings { election_ticks, heartbeat_ticks, .. } = Settings::new(RaftId(1), 0);
         let waited: Vec<u16> = (0..1000).map(|seed| ticks_until_campaign(&mut started(seed))).collect();
         assert_eq!(waited.iter().min(), Some(&heartbeat_ticks));
-        assert_eq!(waited.iter().max(), Some(&(heartbeat_ticks + election_ticks - 1)));
+        assert_eq!(waited.iter().max(), Some(&(heartbeat_ticks + election_ticks / 2 - 1)));
         assert_eq!(waited[7], ticks_until_campaign(&mut started(7)), "a seed is one history");
     }
 
     #[test]
-    fn jitter_is_half_of_a_long_timeout_and_all_of_a_short_one() {
-        let spread = |election_ticks| {
-            let settings = Settings { election_ticks, ..Settings::new(RaftId(1), 0) };
-            let timeouts: Vec<usize> = (0..2000).map(|term| settings.election_timeout(term)).collect();
-            (timeouts.iter().min().copied(), timeouts.iter().max().copied())
-        };
-        assert_eq!(spread(100), (Some(100), Some(149)));
-        assert_eq!(spread(ELECTION_TICKS), (Some(20), Some(39)));
-        assert_eq!(spread(5), (Some(5), Some(9)));
-    }
-
-    #[test]
-    fn follower_of_a_leader_waits_between_one_and_two_timeouts() {
-        let waited: Vec<u16> = (0..1000)
-            .map(|seed| {
+    fn follower_waits_a_second_or_more_for_its_leader_unless_the_lease_is_too_short() {
+        let shortest = LeaseTerms::new(1003, 1, 2000, 3024).unwrap();
+        for (terms, least, most) in [(LeaseTerms::RELAXED, 100, 149), (LeaseTerms::FAST, 100, 149), (shortest, 25, 38)]
+        {
+            let mut waited = Vec::new();
+            for seed in 0..1000 {
                 let mut driver = started(seed);
-                let heartbeat = Message {
-                    msg_type: MessageType::MsgHeartbeat.into(),
-                    from: 2,
-                    to: 1,
-                    term: 1,
-                    ..Message::default()
-                };
-                driver.step(heartbeat).unwrap();
-                ticks_until_campaign(&mut driver)
-            })
-            .collect();
-        assert_eq!(waited.iter().min(), Some(&ELECTION_TICKS));
-        assert_eq!(waited.iter().max(), Some(&(2 * ELECTION_TICKS - 1)));
+                driver.set_lease_terms(terms);
+                let msg_type = MessageType::MsgHeartbeat.into();
+                driver.step(Message { msg_type, from: 2, to: 1, term: 1, ..Message::default() }).unwrap();
+                waited.push(ticks_until_campaign(&mut driver));
+            }
+            assert_eq!((waited.iter().min(), waited.iter().max()), (Some(&least), Some(&most)), "{terms}");
+        }
     }
 }

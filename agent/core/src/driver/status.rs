@@ -47,6 +47,8 @@ pub struct Peer {
     pub recently_active: bool,
     /// Whether the peer is active, has matched some of the log, and lags by fewer than [`CAUGHT_UP_ENTRIES`].
     pub caught_up: bool,
+    /// The longest time that the peer has recently taken to acknowledge an entry.
+    pub ack_delay_ticks: u64,
 }
 
 impl Driver {
@@ -91,6 +93,7 @@ impl Driver {
             matched: progress.matched,
             recently_active,
             caught_up: recently_active && progress.matched > 0 && lag < CAUGHT_UP_ENTRIES,
+            ack_delay_ticks: self.ack_delays.longest_ticks(id),
         }
     }
 

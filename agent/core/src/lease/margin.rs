@@ -22,7 +22,7 @@ pub struct Margins([Option<(u64, Margin)>; 2]);
 impl Margins {
     /// Records that a lease expiring at `deadline` was not renewed until `now`.
     pub fn record(&mut self, now: BootTime, deadline: BootTime, terms: LeaseTerms) {
-        let margin = Margin { left: now.until(deadline), usual: terms.lease().saturating_sub(terms.renew()) };
+        let margin = Margin { left: now.until(deadline), usual: terms.margin() };
         let period = now.0 / PERIOD_NS;
         let slot = &mut self.0[usize::from(period % 2 == 1)];
         let before = slot.filter(|(of, _)| *of == period);

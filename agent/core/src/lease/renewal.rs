@@ -1,8 +1,15 @@
 //! The node's side of the lease protocol: the next step towards an armed fence and a renewed lease.
 
+use std::time::Duration;
+
 use crate::fence::{FenceStatus, Stage};
 use crate::state::Lease;
 use crate::types::{LeaseTerms, NodeEpoch, Nonce};
+
+/// How long a node waits for a grant before it retries. Earlier requests stay open, and their grants still count.
+pub const RESPONSE_WAIT: Duration = Duration::from_millis(500);
+/// Delay after a step that had no effect.
+pub const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// One step towards a renewed lease. Every step may safely be repeated or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::command::{Command, InstancePhase, ManifestOrigin, Reply};
-use crate::driver::{Role, SoftState};
+use crate::driver::{Peer, Role, SoftState};
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, manifest, new_node, vm};
 use crate::types::ClusterEpoch;
@@ -11,7 +11,13 @@ mod model;
 
 fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Status {
     let ids = |ids: &[u64]| ids.iter().copied().map(RaftId).collect::<BTreeSet<_>>();
-    let peer = |id: &RaftId| Peer { id: *id, matched: 9, recently_active: true, caught_up: caught_up.contains(&id.0) };
+    let peer = |id: &RaftId| Peer {
+        id: *id,
+        matched: 9,
+        recently_active: true,
+        caught_up: caught_up.contains(&id.0),
+        ack_delay_ticks: 0,
+    };
     let peers = ids(voters).union(&ids(learners)).filter(|id| id.0 != 1).map(peer).collect();
     Status {
         soft: SoftState { role: Role::Leader, leader: Some(RaftId(1)) },

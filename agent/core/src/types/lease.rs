@@ -13,7 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// Maximum clock rate error, in thousandths: ten times that of a machine without any synchronization.
 const CLOCK_ERROR_PER_MILLE: u64 = 5;
-/// Maximum time to elect a new leader, in milliseconds, allowing for a second attempt.
+/// The least time that a lease leaves to elect a new leader, in milliseconds. It validates stored terms, so it never changes; the
+/// election timeout follows the lease instead.
 const ELECTION_MS: u32 = 1000;
 /// Minimum kill timeout. The fence and its watchdogs count in seconds.
 const MIN_KILL_MS: u32 = 2000;
@@ -163,6 +164,19 @@ impl LeaseTerms {
     #[must_use]
     pub fn renew(self) -> Duration {
         Duration::from_millis(self.renew.into())
+    }
+
+    /// Returns the time that remains of a lease when its renewal is due.
+    #[must_use]
+    pub fn margin(self) -> Duration {
+        self.lease().saturating_sub(self.renew())
+    }
+
+    /// Returns the timeout of a renewal, and of each of its steps. A lease counts from the request, so a later grant
+    /// is of little use. The maximum bounds the number of outstanding requests.
+    #[must_use]
+    pub fn renewal_timeout(self) -> Duration {
+        self.margin().min(Duration::from_secs(30))
     }
 
     /// Returns how long a fence may take to stop all instances after the lease expires.

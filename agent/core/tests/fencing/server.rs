@@ -21,6 +21,8 @@ use super::world::{HostId, TICK};
 /// the shortest failover wait.
 const CHECK_INTERVAL_TICKS: u64 = 5;
 const UNREACHABLE_TIMEOUT_TICKS: u64 = 200;
+/// Makes elections as fast as with a very short lease, which is the worst case for fencing.
+const LEASE_MARGIN_TICKS: u16 = 80;
 
 /// The start of a cluster epoch: the initial log position, membership and state.
 pub struct EpochStart {
@@ -110,7 +112,11 @@ impl Server {
             id,
             node,
             mutation,
-            replica: Replica::start(Settings::new(id, seed), &log, epoch_start.start.checkpoint()),
+            replica: Replica::start(
+                Settings { lease_margin_ticks: LEASE_MARGIN_TICKS, ..Settings::new(id, seed) },
+                &log,
+                epoch_start.start.checkpoint(),
+            ),
             state: epoch_start.state.clone(),
             log,
             reads: BTreeMap::new(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
-use blixard_core::driver::{ELECTION_TICKS, MembershipChange, Position, Status};
+use blixard_core::driver::{MembershipChange, Position, Status};
 use blixard_core::lease::Liveness;
 use blixard_core::manifest::Manifest;
 use blixard_core::membership::{self, MembershipStep};
@@ -13,6 +13,7 @@ use blixard_testkit::fixture::{self, ANONYMOUS_KEY};
 
 use super::mutations::Mutation;
 use super::server::Server;
+use super::world::ELECTION_TICKS;
 
 /// First byte of a client command. No encoded cluster command starts with it.
 pub const CLIENT: u8 = 0;

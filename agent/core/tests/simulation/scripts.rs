@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use blixard_core::driver::{
-    Driver, ELECTION_TICKS, Membership, MembershipChange, Message, Peer, ProposalOutcome, ProposeError, ReadError,
-    Recovered, RefusedMessage, Role, Settings, Write,
+    Driver, Membership, MembershipChange, Message, Peer, ProposalOutcome, ProposeError, ReadError, Recovered,
+    RefusedMessage, Role, Settings, Write,
 };
 use blixard_core::types::{NodeId, RaftId};
 use raft::eraftpb::{Entry, HardState, MessageType};
 
 use super::disk::LogDisk;
 use super::mutations::Mutation;
-use super::world::{FOUNDER, MILLISECOND, SECOND, TICK, World};
+use super::world::{ELECTION_TICKS, FOUNDER, MILLISECOND, SECOND, TICK, World};
 
 pub fn three(seed: u64) -> World {
     World::of_voters(seed, 3, Mutation::None)

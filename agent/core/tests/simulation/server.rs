@@ -15,7 +15,7 @@ use super::disk::{DeferredWrite, DeferringLog, DiskFault, Disks, Failed, LogDisk
 use super::incarnations::{Incarnations, Verdict};
 use super::mutations::Mutation;
 use super::output::Output;
-use super::world::{MILLISECOND, TICK, Time};
+use super::world::{ELECTION_TICKS, MILLISECOND, TICK, Time};
 
 /// Entries between two checkpoints.
 const CHECKPOINT_INTERVAL_ENTRIES: u64 = 8;
@@ -113,7 +113,12 @@ impl Server {
         let membership = if forgets { self.bootstrap_membership.clone() } else { checkpoint.membership.clone() };
         // Small limits force log compaction and snapshots.
         let keep = Settings { cache_bytes: 1_500, max_cache_bytes: 6_000, ..Settings::new(self.id, 0) };
-        let settings = Settings { seed: seed ^ (self.boot << 32), max_committed_bytes: 600, ..keep };
+        let settings = Settings {
+            seed: seed ^ (self.boot << 32),
+            max_committed_bytes: 600,
+            lease_margin_ticks: 4 * ELECTION_TICKS,
+            ..keep
+        };
         let mut replica = Replica::start(settings, &self.log.durable, Checkpoint { position: at, membership });
         if at.index > 0 && !installed {
             replica.driver.checkpointed(checkpoint);

@@ -27,6 +27,8 @@ pub const FOUNDER: RaftId = RaftId(1);
 
 /// The length of a tick on an accurate clock.
 pub const TICK: Time = 10 * MILLISECOND;
+/// The election timeout of a very short lease, with which a history has the most elections and transfers.
+pub const ELECTION_TICKS: u16 = 20;
 const DUPLICATE_LATENCY: Time = 50 * MILLISECOND;
 
 enum Event {

@@ -207,9 +207,9 @@ where
             common.directory.send_replace(Arc::new(server::directory_of(&state)));
         }
         let seed = u64::from_be_bytes(pki::random());
-        let AgentOptions { election_ticks, heartbeat_ticks, check_ticks, .. } = self.options;
+        let AgentOptions { election_ticks, check_ticks, .. } = self.options;
         let level_ticks = server::ticks_of(self.config.cluster.raise_level_after_seconds);
-        let settings = Settings { election_ticks, heartbeat_ticks, ..Settings::new(raft, seed) };
+        let settings = Settings { election_ticks, ..Settings::new(raft, seed) };
         let driver = Driver::new(settings, recovered).map_err(|source| AgentError::Resume { path: dir, source })?;
         let founding = enrollment.bootstrap_command.clone().filter(|_| state.cluster().is_none());
         let ahead = Prefetcher::new(Arc::new(PeerStore::new(self.config.name(), &self.api)));
@@ -289,7 +289,14 @@ where
                     }
                 },
                 message = control.recv() => match message {
-                    Some(Control::Stop) | None => break stop(&handle, &mut ended).await,
+                    Some(Control::Stop) | None => {
+                        handle.announce_stop();
+                        // Closing takes several syncs, so a worker does it while its lease is still renewed.
+                        if let Some(store) = store.take() {
+                            store.close().await;
+                        }
+                        break stop(&handle, &mut ended).await;
+                    }
                     Some(Control::Reload) => self.offer(&handle, OfferTrigger::Reload, &mut offering),
                 },
             }

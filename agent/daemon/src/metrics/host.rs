@@ -1,5 +1,7 @@
 //! Metrics that every host exports about its agent, machine and VMs.
 
+use std::time::Instant;
+
 use blixard_host::net::exchange;
 use blixard_proto::api as proto;
 
@@ -40,6 +42,26 @@ pub fn agent(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>, is_com
             "Minimum remaining lease time in the last one to two hours.",
             |own| own.lease.map(|margin| margin.left.as_secs_f64()),
         );
+    latency(scrape, host, own);
+}
+
+fn latency(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>) {
+    let syncs = own.filter(|own| own.raft_status.raft.is_some()).map(|own| own.latency.syncs);
+    scrape
+        .rows(syncs, |_| host_labels(host))
+        .add("blixard_agent_wal_syncs_total", "Synced writes to the server's Raft log.", |syncs| number(syncs.count))
+        .add("blixard_agent_wal_sync_seconds_total", "Time spent in synced writes to the Raft log.", |syncs| {
+            syncs.total.as_secs_f64()
+        })
+        .add("blixard_agent_wal_sync_pending_seconds", "Age of the synced write in progress, or 0.", |syncs| {
+            syncs.pending(Instant::now()).as_secs_f64()
+        });
+    let round_trips = own.into_iter().flat_map(|own| own.latency.round_trips.all());
+    scrape.rows(round_trips, |(server, _)| [host_labels(host), vec![("server", server.to_string())]].concat()).add(
+        "blixard_agent_round_trip_seconds",
+        "Duration of the host's last report to the server.",
+        |(_, time)| time.as_secs_f64(),
+    );
 }
 
 pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {

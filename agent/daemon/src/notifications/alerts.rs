@@ -139,6 +139,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::InstanceDown
         | Code::ServerNotJoined
         | Code::ServerNotMember
+        | Code::DiskSlow
+        | Code::LinkSlow
         | Code::BridgeMissing
         | Code::RunnerMissing => Class::Transient,
         Code::HostUnreachable

@@ -11,8 +11,8 @@ use blixard_cluster::server::Handle;
 use blixard_cluster::transport::LeaseError;
 use blixard_core::command::Command;
 use blixard_core::fence::{self, FenceRequest, FenceStatus, SUSPENSION_SINCE, Stage, Suspension, SuspensionPolicy};
-use blixard_core::lease::renewal::{RenewalStep, next_step};
-use blixard_core::types::{BootTime, Hash, Level, NodeEpoch};
+use blixard_core::lease::renewal::{RESPONSE_WAIT, RETRY_DELAY, RenewalStep, next_step};
+use blixard_core::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
 use blixard_host::fence::FenceClientError;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::call_fence;
@@ -23,8 +23,6 @@ use tokio::task::JoinSet;
 use super::suspension;
 use crate::config::Config;
 
-/// Delay after a step that had no effect.
-const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval for a fence that is unreachable or cannot be armed.
 const FENCE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -67,7 +65,10 @@ pub async fn spawn_renewer(
     };
     known.update(status(&run_dir).await.as_ref(), boot_time::now());
     let (held, holds) = watch::channel(known);
-    tasks.spawn(LeaseRenewer { handle, run_dir, machine, is_registered, held, limit_seconds, sent_limit: None }.run());
+    let requests = JoinSet::new();
+    let renewer =
+        LeaseRenewer { handle, run_dir, machine, is_registered, held, limit_seconds, sent_limit: None, requests };
+    tasks.spawn(renewer.run());
     holds
 }
 
@@ -82,6 +83,16 @@ struct LeaseRenewer {
     limit_seconds: u32,
     /// The limit that the fence has accepted last.
     sent_limit: Option<FenceRequest>,
+    /// The outstanding renewal requests.
+    requests: JoinSet<Renewal>,
+}
+
+/// A completed renewal request.
+struct Renewal {
+    epoch: NodeEpoch,
+    /// The lease counts from the send time, because the leader may have confirmed it at any later point.
+    sent: BootTime,
+    result: Result<(), LeaseError>,
 }
 
 impl LeaseRenewer {
@@ -108,12 +119,18 @@ impl LeaseRenewer {
                     if matches!(error, StepError::FenceRequest(_) | StepError::Unable(_)) {
                         FENCE_POLL_INTERVAL
                     } else {
-                        IDLE_INTERVAL
+                        RETRY_DELAY
                     }
                 }
             };
-            tokio::time::sleep(delay).await;
+            self.pause(delay).await;
         }
+    }
+
+    /// Waits for `delay`. A stopping agent renews more often, so that the next one has a whole lease to start in.
+    async fn pause(&self, delay: Duration) {
+        let while_stopping = async { tokio::join!(tokio::time::sleep(RETRY_DELAY), self.handle.wait_until_stopping()) };
+        let _ = tokio::time::timeout(delay, while_stopping).await;
     }
 
     /// Performs one step and returns the delay before the next.
@@ -127,11 +144,11 @@ impl LeaseRenewer {
         let lease = lease.map_err(|_| StepError::Stopped)?;
         // The epoch is unknown until this node has its own record. An armed fence stays armed.
         if lease.is_none() && !matches!(status.stage, Stage::Armed { .. } | Stage::Suspended { .. }) {
-            return Ok(IDLE_INTERVAL);
+            return Ok(RETRY_DELAY);
         }
         match next_step(&lease.unwrap_or_default(), &status) {
-            RenewalStep::Wait => Ok(IDLE_INTERVAL),
-            RenewalStep::Arm { .. } if !*self.is_registered.borrow() => Ok(IDLE_INTERVAL),
+            RenewalStep::Wait => Ok(RETRY_DELAY),
+            RenewalStep::Arm { .. } if !*self.is_registered.borrow() => Ok(RETRY_DELAY),
             RenewalStep::Arm { expected, nonce } => {
                 let mut changes = self.handle.changes();
                 changes.mark_unchanged();
@@ -142,7 +159,7 @@ impl LeaseRenewer {
                     return Err(StepError::Arm(reason.one_line()));
                 }
                 // The response may arrive before this node's state has the new epoch.
-                let _ = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await;
+                let _ = tokio::time::timeout(RETRY_DELAY, changes.changed()).await;
                 Ok(Duration::ZERO)
             }
             RenewalStep::ArmFence { nonce, epoch, terms } => {
@@ -152,11 +169,17 @@ impl LeaseRenewer {
             }
             RenewalStep::Renew { epoch, terms } => {
                 self.limit_suspension(epoch).await?;
-                let renewed = self.renew(epoch, &status.stage).await;
+                let renewed = self.renew(epoch, terms, &status.stage).await;
                 if let Stage::Armed { deadline: Some(deadline), .. } = status.stage {
                     self.handle.margins().send_modify(|margins| margins.record(boot_time::now(), deadline, terms));
                 }
-                renewed.map(|sent| terms.renew().saturating_sub(sent.until(boot_time::now())))
+                let until_due = terms.renew().saturating_sub(renewed?.until(boot_time::now()));
+                if until_due.is_zero() {
+                    // Responses are slow, so the outstanding requests are the next renewals.
+                    return Ok(RETRY_DELAY);
+                }
+                self.requests.shutdown().await;
+                Ok(until_due)
             }
         }
     }
@@ -194,11 +217,16 @@ impl LeaseRenewer {
     }
 
     /// Renews the lease of a fence that was at `stage`, and returns when the request was sent.
-    async fn renew(&self, epoch: NodeEpoch, stage: &Stage) -> Result<BootTime, StepError> {
-        // The lease counts from the send time, because the leader may have confirmed it at any later point.
+    async fn renew(&mut self, epoch: NodeEpoch, terms: LeaseTerms, stage: &Stage) -> Result<BootTime, StepError> {
+        let handle = self.handle.clone();
         let sent = boot_time::now();
+        self.requests.spawn(async move { Renewal { epoch, sent, result: handle.renew_lease(epoch, terms).await } });
+        let renewal = tokio::time::timeout(RESPONSE_WAIT, next_response(&mut self.requests, epoch)).await;
+        let Ok(Some(Renewal { sent, result, .. })) = renewal else {
+            return Err(StepError::Renew("the leader has not responded yet".to_owned()));
+        };
         let is_suspended = matches!(stage, Stage::Suspended { .. });
-        if let Err(error) = self.handle.renew_lease(epoch).await {
+        if let Err(error) = result {
             if is_suspended && matches!(error, LeaseError::Denied(_)) {
                 tracing::warn!(%error, "killing this host's suspended VMs");
                 self.send_to_fence(FenceRequest::Denied { epoch }).await?;
@@ -218,6 +246,26 @@ impl LeaseRenewer {
             _ => Ok(()),
         }
     }
+}
+
+impl Renewal {
+    /// Returns whether the leader has granted or denied the request.
+    fn is_decided(&self) -> bool {
+        matches!(self.result, Ok(()) | Err(LeaseError::Denied(_)))
+    }
+}
+
+/// Waits until the leader has decided a request for `epoch`, and returns the newest such request. If all fail, returns
+/// the newest failure.
+async fn next_response(requests: &mut JoinSet<Renewal>, epoch: NodeEpoch) -> Option<Renewal> {
+    let mut completed = Vec::new();
+    while !completed.iter().any(Renewal::is_decided)
+        && let Some(first) = requests.join_next().await
+    {
+        let all = std::iter::once(first).chain(std::iter::from_fn(|| requests.try_join_next()));
+        completed.extend(all.flatten().filter(|renewal| renewal.epoch == epoch));
+    }
+    completed.into_iter().max_by_key(|renewal| (renewal.is_decided(), renewal.sent))
 }
 
 /// Why a lease step failed.
@@ -290,9 +338,20 @@ fn held_epoch(stage: &Stage, now: BootTime) -> Option<NodeEpoch> {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::LeaseTerms;
-
     use super::*;
+
+    #[tokio::test]
+    async fn a_grant_counts_from_its_own_request_whatever_happens_to_the_others() {
+        let mut requests = JoinSet::new();
+        requests.spawn(std::future::pending());
+        for (epoch, sent, result) in
+            [(2, 40, Ok(())), (3, 10, Ok(())), (3, 30, Err(LeaseError::NoLeader)), (3, 20, Ok(()))]
+        {
+            requests.spawn(async move { Renewal { epoch: NodeEpoch(epoch), sent: BootTime(sent), result } });
+        }
+        let renewal = next_response(&mut requests, NodeEpoch(3)).await.unwrap();
+        assert_eq!((renewal.sent, renewal.result), (BootTime(20), Ok(())));
+    }
 
     #[test]
     fn a_lease_that_is_renewed_in_time_is_held_however_short_it_is() {

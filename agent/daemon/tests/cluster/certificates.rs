@@ -9,7 +9,7 @@ use blixard_testkit::agents::{Agent, Api, Host, wait_for};
 
 use super::removal::{assert_exits_as_removed, remove, wait_until_unreachable};
 use super::tokens::{bootstrap_with_token, create_token, with_token};
-use super::{cluster, hosts_with_stable_leader, start, wait_for_all_servers, wait_for_join_error, wait_for_servers};
+use super::{cluster, start, wait_for_all_servers, wait_for_join_error, wait_for_servers};
 
 fn advance_clocks(hosts: &mut [Host], days: u64) {
     for host in hosts {
@@ -34,7 +34,7 @@ async fn stop<const N: usize>(agents: [Agent; N]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_before_expiry_without_disruption() {
-    let mut hosts = hosts_with_stable_leader();
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     stop(start(&hosts).await).await;
     assert!(hosts.iter().all(|host| !certificate_path(host).exists()));
     advance_clocks(&mut hosts, 62);
@@ -136,7 +136,7 @@ async fn wait_for_single_authority(host: &Host, except: &[Vec<u8>]) -> Vec<Vec<u
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_authority_is_rotated_without_disruption() {
-    let hosts = hosts_with_stable_leader();
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     let [worker] = with_token(["delta"], &hosts[0], &create_token(&alpha).await.token);
     let delta = worker.start();

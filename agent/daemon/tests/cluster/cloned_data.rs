@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use blixard_core::types::Level;
-use blixard_daemon::agent::{AgentOptions, recovery};
+use blixard_daemon::agent::recovery;
 use blixard_host::inventory::MachineId;
 use blixard_testkit::agents::{FakeUnits, Host, manifest};
 
@@ -110,10 +110,6 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_with_rolled_back_data_exits_and_a_reinstalled_host_replaces_it() {
     let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
-    for host in &mut hosts {
-        // Only the leader knows what was acknowledged to it, so it must stay leader even on a busy machine.
-        host.traits = AgentOptions { election_ticks: 300, ..host.traits.clone() };
-    }
     let mut agents = start(&hosts).await.map(Some);
     let at = leader(&wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await, &hosts);
     let back = (at + 1) % 3;

@@ -35,20 +35,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_core::unit::UnitPhase;
-use blixard_daemon::agent::AgentOptions;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host, wait_for};
 use tonic::Code;
 
 /// The timeout of a proposal or read, as stated in their error messages.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns three hosts for a test that rules out an election. Their election timeout is two seconds, because a busy
-/// machine alone can delay a heartbeat beyond the default.
-fn hosts_with_stable_leader() -> [Host; 3] {
-    let traits = AgentOptions { election_ticks: 200, ..AgentOptions::default() };
-    Host::uninitialised(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host })
-}
 
 /// Starts all hosts, and waits until each reports a healthy cluster in which all are servers.
 async fn start<const N: usize>(hosts: &[Host; N]) -> [Agent; N] {

@@ -1,12 +1,10 @@
 //! Agents that stop and restart with their existing data.
 
-use blixard_core::driver::ELECTION_TICKS;
 use blixard_proto::api::{RunTaskRequest, StatusReply};
 use blixard_testkit::agents::{Host, manifest};
 
 use super::{
-    apply, assert_no_vm_runs_twice, cluster, hosts_with_stable_leader, instance, leader, node, start,
-    wait_for_all_servers, wait_for_running,
+    apply, assert_no_vm_runs_twice, cluster, instance, leader, node, start, wait_for_all_servers, wait_for_running,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,14 +92,12 @@ async fn changed_capacity_and_labels_take_effect_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_server_rejoins_without_an_election() {
-    let mut hosts = hosts_with_stable_leader();
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let status = wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
     let at = leader(&status, &hosts);
     let term = cluster(&status).term;
     let back = (at + 1) % 3;
-    // This server campaigns as early as a real one.
-    hosts[back].traits.election_ticks = ELECTION_TICKS;
     for name in ["first", "second"] {
         agents[back].take().unwrap().stop().await;
         apply(agents[at].as_ref().unwrap(), manifest(&[(name, "")])).await.unwrap();

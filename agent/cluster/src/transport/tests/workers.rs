@@ -72,11 +72,14 @@ async fn a_server_proxies_to_a_worker_and_closes_the_connection_when_unused() {
     wait_for("the connection to end", || (), || tasks() == idle).await;
 }
 
+const RENEWAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
 #[tokio::test]
 async fn a_lease_renewal_is_granted_or_returns_the_reason() {
     let cluster = Cluster::pair().await;
     let sender = &cluster.nodes[1].transport;
-    let renew = async |to, epoch| sender.renew_lease(node(to), NodeEpoch(epoch), AgentInfo::default()).await;
+    let renew =
+        async |to, epoch| sender.renew_lease(node(to), NodeEpoch(epoch), AgentInfo::default(), RENEWAL_TIMEOUT).await;
     assert_eq!(renew(0, 2).await, Ok(NodeId(9)));
     assert_eq!(renew(0, 1).await, Err(LeaseError::NoLeader));
     assert_eq!(renew(0, 0).await, Err(LeaseError::Denied("node 2 has no lease".to_owned())));
@@ -92,14 +95,14 @@ async fn only_servers_may_forward_heartbeats() {
     let sender = &cluster.nodes[1].transport;
     let heartbeats =
         [None, Some(NodeEpoch(3))].map(|epoch| Heartbeat { node: node(7), epoch, agent: AgentInfo::default() });
-    let denials = sender.forward_heartbeats(node(0), &heartbeats).await.unwrap().denials;
+    let denials = sender.forward_heartbeats(node(0), &heartbeats, RENEWAL_TIMEOUT).await.unwrap().denials;
     assert_eq!(denials, [None, Some("8 at 3".to_owned())]);
-    assert_eq!(sender.forward_heartbeats(node(0), &[]).await, Err(LeaseError::NoLeader));
+    assert_eq!(sender.forward_heartbeats(node(0), &[], RENEWAL_TIMEOUT).await, Err(LeaseError::NoLeader));
     let mut directory = cluster.directory();
     let worker = Member { raft: None, ..directory.get(node(1)).unwrap().clone() };
     directory = Directory::of([(node(0), directory.get(node(0)).unwrap().clone()), (node(1), worker)]);
     cluster.nodes[0].directory.send_replace(Arc::new(directory));
-    let refused = sender.forward_heartbeats(node(0), &heartbeats).await.unwrap_err();
+    let refused = sender.forward_heartbeats(node(0), &heartbeats, RENEWAL_TIMEOUT).await.unwrap_err();
     assert!(refused.to_string().contains("host 2 is not a server"), "{refused}");
 }
 

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::super::*;
 use crate::command::{Command, ManifestOrigin, Reply};
-use crate::driver::{Role, SoftState};
+use crate::driver::{Peer, Role, SoftState};
 use crate::state::tests::{Fixture, manifest};
 
 /// Maximum number of nodes that join.
@@ -137,6 +137,7 @@ impl Model {
             matched: 9,
             recently_active: !self.is_away(*id),
             caught_up: self.caught_up.contains(id) && !self.is_away(*id),
+            ack_delay_ticks: 0,
         };
         let peers = voters.union(learners).filter(|id| **id != self.leader).map(peer).collect();
         Status {

@@ -19,7 +19,8 @@ fn rolled_back_disk_starts_nothing_that_has_moved() {
         move_to(&mut world, THERE);
         world.power_off(server, Some(SECOND));
         world.host(server).disk = image;
-        world.until("agent", |world| world.hosts[&server].agent.is_some());
+        // The agent exits at the leader's first heartbeat, which may be before it is seen.
+        world.until("agent", |world| world.hosts[&server].agent.is_some() || world.facts.counts.lost_logs > 0);
         world.run_for(10 * SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
     };

@@ -142,6 +142,12 @@ pub(crate) fn disk_problems(reports: &HostReports, host: &str) -> Vec<proto::Pro
     own.filter(|problem| codes.contains(&problem.code.as_str())).cloned().collect()
 }
 
+/// Returns whether `host` reports that the disk under its Raft log is slow.
+pub(crate) fn has_slow_disk(reports: &HostReports, host: &str) -> bool {
+    let mut own = current(reports).filter(|(_, report)| report.host == host).flat_map(|(_, report)| &report.problems);
+    own.any(|problem| problem.code == ProblemCode::DiskSlow.as_str())
+}
+
 /// Adds the date and the reason to each set-aside directory whose host has reported them.
 pub(crate) fn describe_set_aside(reports: &HostReports, volumes: &mut [proto::Volumes]) {
     for (_, report) in current(reports) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_cluster::latency::Latency;
 use blixard_cluster::pki::NodeIdentity;
 use blixard_cluster::server::{Handle, RaftStatus, now};
 use blixard_cluster::transport::{API, ProxyError, ReplayBody};
@@ -40,6 +41,7 @@ pub struct PortStatus {
 
 /// This host's status as a cluster member.
 pub struct MemberStatus {
+    pub latency: Latency,
     pub raft_status: RaftStatus,
     pub is_leader: bool,
     pub certificate_expires: Option<Timestamp>,
@@ -51,7 +53,9 @@ impl Service {
     /// Fails with the reason if this host is not currently a member.
     pub fn member_status(&self) -> Result<MemberStatus, Status> {
         let handle = self.handle()?;
+        let latency = handle.latency().borrow().clone();
         Ok(MemberStatus {
+            latency,
             raft_status: handle.read(|_, raft_status| raft_status.clone()).map_err(|error| to_status(&error))?,
             is_leader: handle.is_leader(),
             certificate_expires: handle.certificate().map(|certificate| certificate.expires),

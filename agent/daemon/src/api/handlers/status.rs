@@ -49,7 +49,13 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
         for node in reply.nodes.iter_mut().filter(|node| node.alive) {
             node.out_of_sync |= lagging.contains(&NodeId(node.id));
         }
-        let problems = handle.read(|state, _| view::lagging(state, &lagging));
+        let slow_disks: Vec<_> = reply
+            .nodes
+            .iter()
+            .filter(|node| node.out_of_sync && host_reports::has_slow_disk(&reports.borrow(), &node.name))
+            .map(|node| NodeId(node.id))
+            .collect();
+        let problems = handle.read(|state, _| view::lagging(state, &lagging, &slow_disks));
         reply.add_problems(problems.map_err(|error| to_status(&error))?);
     }
     if let Some((cluster, certificate)) = reply.cluster.as_mut().zip(handle.certificate()) {

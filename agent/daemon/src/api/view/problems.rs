@@ -18,7 +18,7 @@ use super::{absent_names, failover, maintenance, renewal_label, secret, volumes}
 pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !raft_status.has_quorum() {
-        let hint = "start a majority of the servers, and check the network between them";
+        let hint = "start a majority of the servers, and check their disks and the network between them";
         problems.push(Problem::new(ProblemCode::NoLeader, Subject::Cluster, "the cluster has no leader", hint));
     }
     problems.extend(nodes.iter().filter(|node| !node.alive).map(|node| unreachable_host(state, node)));
@@ -139,17 +139,24 @@ fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
 }
 
 /// Returns a problem for each server that is reachable but not following the leader.
-pub fn lagging(state: &State, nodes: &[NodeId]) -> Vec<Problem> {
-    let members = nodes.iter().filter(|node| state.is_alive(**node)).filter_map(|node| state.nodes().get(node));
-    let problem = |Node { name, address, .. }: &Node| {
-        Problem::new(
-            ProblemCode::ServerLagging,
-            Subject::Host(name.as_str()),
-            format!("server {name} is not following the leader, which connects to it at {address}"),
-            format!("if its address has changed, restart its agent; otherwise see `journalctl -u blixard` on {name}"),
-        )
-    };
-    members.map(problem).collect()
+pub fn lagging(state: &State, nodes: &[NodeId], slow_disks: &[NodeId]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for node in nodes.iter().filter(|node| state.is_alive(**node)) {
+        let Some(Node { name, address, .. }) = state.nodes().get(node) else { continue };
+        let (detail, hint) = if slow_disks.contains(node) {
+            ("and its disk is slow".to_owned(), format!("check the disk of {name}"))
+        } else {
+            (
+                format!("which connects to it at {address}"),
+                format!(
+                    "if its address has changed, restart its agent; otherwise see `journalctl -u blixard` on {name}"
+                ),
+            )
+        };
+        let message = format!("server {name} is not following the leader, {detail}");
+        problems.push(Problem::new(ProblemCode::ServerLagging, Subject::Host(name.as_str()), message, hint));
+    }
+    problems
 }
 
 /// Returns the problem for a port fault, as `host` has reported it.

@@ -30,7 +30,9 @@ fn scrape() -> String {
         applied: 1,
     };
     let lease = Some(Margin { left: Duration::ZERO, usual: Duration::ZERO });
-    let own = MemberStatus { raft_status, is_leader: true, certificate_expires: Some(Timestamp(1)), lease };
+    let mut latency = blixard_cluster::latency::Latency::default();
+    latency.round_trips.update([("beta".parse().unwrap(), Duration::ZERO)], std::time::Instant::now());
+    let own = MemberStatus { latency, raft_status, is_leader: true, certificate_expires: Some(Timestamp(1)), lease };
     let instances = vec![proto::InstanceUse {
         disk_operations: Some(1),
         disk_at_ns: None,
