@@ -16,7 +16,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("measure/usage.py", "it measures the CPU time of fixed periods"),
     ("measure/migration.py", "its guest writes to its memory ten times a second"),
     ("measure/directory.py", "waits until a name resolves"),
-    ("measure/latency.py", "it counts the elections of fixed periods"),
+    ("measure/slow_hosts.py", "it writes to the log and samples the leases at fixed rates"),
     ("a_private_network_spans_subnets/scenario.py", "its guest inserts three rows a second"),
     ("a_firewall_follows_its_vm/scenario.py", "its guest sends ten lines a second"),
     ("a_service_loses_no_request/scenario.py", "its guests send five lines a second"),

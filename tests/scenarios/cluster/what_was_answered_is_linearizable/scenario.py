@@ -156,7 +156,7 @@ def be_unlucky(load, choose):
                 misfortune = choose.choice(MISFORTUNES)
                 happened.append(f"{host.name} {misfortune.__name__}")
                 at_once.enter_context(misfortune(host, choose))
-            last(load, choose.uniform(0.3, 2.0))
+            last(load, choose.uniform(1.0, 3.0))  # most faults outlast the election timeout
         last(load, choose.uniform(0.1, 0.8))
     return happened
 

@@ -19,7 +19,7 @@ from seeds import rounds_and_seed
 POWER = "loses its power"
 AGENT, FENCE = "blixard.service", "blixard-fence.service"
 ROUND_TIMEOUT = 180
-WAIT, ELECTION, REST = 10.2, 1, 1.5  # seconds: of the profile `fast`; of a new leader; what a takeover takes beside these and a boot
+WAIT, ELECTION, REST = 10.2, 2, 1.5  # seconds: of the profile `fast`; of a new leader; what a takeover takes beside these and a boot
 LONGEST = 12  # what loses nothing at once goes on for up to so many seconds, over leases and expiries
 
 servers = [alpha, beta, gamma]
