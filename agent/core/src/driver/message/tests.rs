@@ -470,11 +470,11 @@ fn single_voter_does_not_campaign_before_its_log_is_persisted() {
     let first = Message { entries: vec![entry(1, 5)], ..message(MessageType::MsgAppend) };
     driver.step(first).unwrap();
     // No batch has returned the entry yet.
-    (0..100).for_each(|_| driver.tick());
+    (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
     driver.campaign_if_sole_voter();
     assert_eq!(driver.soft_state().role, Role::Follower);
     persist(&mut driver);
-    (0..100).for_each(|_| driver.tick());
+    (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
     assert_eq!(driver.soft_state().role, Role::Leader);
 }
 
