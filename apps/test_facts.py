@@ -1,7 +1,9 @@
 """The facts of hosts that the rig cannot provide."""
 
 import json
+import re
 import unittest
+from pathlib import Path
 
 from facts import Survey
 
@@ -14,12 +16,17 @@ def link(name, *addresses, kind=None, **fields):
             "linkinfo": {"info_kind": kind}} | fields
 
 
-def survey(links=(), routes4=(), routes6=(), **texts):
-    empty = "rules wireless resolvers host-id boot-installer grub-state grub-entries esp state-versions users passwd"
-    sections = dict.fromkeys(empty.split(), "") | dict.fromkeys(["cpus", "disk-mib", "memory-kib", "ssh-port"], "22")
+def sections_of(links=(), routes4=(), routes6=(), **texts):
+    """Returns every section that survey.sh prints."""
+    names = re.findall(r"^section ([\w-]+)", Path(__file__).with_name("survey.sh").read_text(), re.MULTILINE)
+    sections = dict.fromkeys(names, "") | dict.fromkeys(["cpus", "disk-mib", "memory-kib", "ssh-port"], "22")
     sections |= {"links": json.dumps(links), "routes4": json.dumps(routes4), "routes6": json.dumps(routes6)}
-    found = Survey(sections | {"release": "26.05"} | {key.replace("_", "-"): text for key, text in texts.items()}, ADDRESS)
-    return found.facts(), "\n".join(found.notes)
+    return sections | {"release": "26.05"} | {key.replace("_", "-"): text for key, text in texts.items()}
+
+
+def survey(*network, **texts):
+    found = Survey(sections_of(*network, **texts), ADDRESS)
+    return found.facts(), "\n".join(found.findings.warnings + [f"gap: {gap}" for gap in found.findings.gaps])
 
 
 class Facts(unittest.TestCase):
@@ -49,7 +56,7 @@ class Facts(unittest.TestCase):
         self.assertIsNone(survey(links, [{"dst": "default", "nexthops": []}])[0]["links"])
         routes = [{"dst": "10.1.0.0/16", "dev": "eth0", "prefsrc": ADDRESS, "metrics": [{"mtu": 1400}]},
                   {"dst": "10.2.0.0/16", "type": "blackhole"}]
-        facts, notes = survey(links, routes, rules="9:\tfrom 10.0.0.2 lookup 7")
+        facts, notes = survey(links, routes, rules="9:\tfrom all lookup 7")
         self.assertEqual(facts["links"][0]["routes"],
                          [{"Destination": "10.1.0.0/16", "PreferredSource": ADDRESS, "MTUBytes": "1400"}])
         self.assertRegex(notes, "blackhole.*\n.*lookup 7")
