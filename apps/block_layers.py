@@ -92,8 +92,8 @@ class BlockLayers:
             self.visited.add(node)
             for device in (one for one in self.devices if one["kname"] == node):
                 self._account_for_layer(device, consumer)
-                if device["pkname"]:
-                    self._visit(device["pkname"], consumer)
+                if device["parent"]:
+                    self._visit(device["parent"], consumer)
 
     def _account_for_layer(self, device: Device, consumer: str) -> None:
         name = device["name"].removeprefix("/dev/mapper/")
@@ -116,14 +116,15 @@ class BlockLayers:
         if uuid := self._luks_uuid(device):
             self.settings[f"boot.initrd.luks.devices.{to_nix(name)}.device"] = Default(f"/dev/disk/by-uuid/{uuid}")
             self.findings.stop(f"{consumer} is on the LUKS device {name}, and the survey cannot read how that is unlocked",
-                               "boot.initrd.luks and boot.initrd.network, unless you type its passphrase at the console")
+                               "boot.initrd.luks and boot.initrd.network, unless you type its passphrase at each boot")
         else:
             self.findings.stop(f"{consumer} is on the encrypted device {name}, without a LUKS header", "boot.initrd.luks")
 
     def _luks_uuid(self, device: Device) -> str | None:
-        parents = (one for one in self.devices if one["kname"] == device["pkname"])
+        parents = (one for one in self.devices if one["kname"] == device["parent"])
         return next((parent["uuid"] for parent in parents if parent["fstype"] == "crypto_LUKS"), None)
 
 
-def _flatten(trees: list[Device]) -> list[Device]:
-    return [device for tree in trees for device in [tree, *_flatten(tree.pop("children", []))]]
+def _flatten(trees: list[Device], parent: str | None = None) -> list[Device]:
+    return [device for tree in trees
+            for device in [tree | {"parent": parent}, *_flatten(tree.get("children", []), tree["kname"])]]

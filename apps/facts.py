@@ -1,6 +1,5 @@
 """Turns the output of survey.sh into the facts from which hosts/machine.nix configures a host."""
 
-import ipaddress
 import json
 import re
 from dataclasses import dataclass, field
@@ -16,6 +15,8 @@ Table = dict[str, Any]
 NORMAL_UIDS = range(1000, 30000)
 BLIXARD_INTERFACES = ("blixard", "bx-")
 FLOATING_LABEL = "blixard-float"
+# The interfaces that reach a physical network through another one.
+STACKED_KINDS = ("bond", "team", "vlan")
 WHOLE_NETWORK = "all its network settings"
 
 
@@ -81,7 +82,11 @@ class Survey:
         for link in links:
             addresses = [one for one in link["addr_info"] if self._is_kept(one)]
             name = link["ifname"]
-            if not addresses or name.startswith(BLIXARD_INTERFACES):
+            if name.startswith(BLIXARD_INTERFACES):
+                continue
+            if not addresses:
+                if _kind(link) in STACKED_KINDS:
+                    self.findings.warn(f"the deployment does not keep the interface {name}")
                 continue
             routes = self._routes(name)
             is_main = any(one["local"] == self.address for one in addresses)
@@ -95,7 +100,7 @@ class Survey:
                 if is_main or any(route["Destination"].endswith("/0") for route in routes):
                     self.findings.stop(f"its uplink {name} is not a plain wired interface ({kind})", WHOLE_NETWORK)
                     is_reproducible = False
-                elif any(_kind(one) in (None, "bond", "team", "vlan") for one in [link, *ports]) and name != "lo":
+                elif any(_kind(one) in (None, *STACKED_KINDS) for one in [link, *ports]) and name != "lo":
                     self.findings.stop(f"{name} is not a plain wired interface ({kind})", "the settings of that interface")
                 else:
                     self.findings.warn(f"the deployment does not keep the interface {name}")

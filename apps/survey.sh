@@ -23,8 +23,7 @@ first_fields /etc/fstab | while read -r source; do
   printf '%s %s\n' "$source" "$(readlink -e "$device")"
 done
 section mount-units; contents "$units"/*.mount | sed -n 's/^Where=//p'
-# As a list, lsblk may print only one parent of a device.
-section block-devices; lsblk --json --paths --output NAME,KNAME,PKNAME,TYPE,TRAN,FSTYPE,UUID,LABEL,MOUNTPOINTS || true
+section block-devices; lsblk --json --paths --output NAME,KNAME,TYPE,TRAN,FSTYPE,UUID,LABEL,MOUNTPOINTS || true
 section mapper-targets; [ ! -d /sys/module/dm_mod ] || dmsetup table | cut -d ' ' -f 1,4
 section nvme-transports; contents /sys/class/nvme/*/transport
 section crypttab; first_fields /etc/crypttab

@@ -76,3 +76,38 @@ class Facts(unittest.TestCase):
                               users="root ada nixbld1", passwd="root:0\nada:1000\nnixbld1:30001")
         self.assertEqual(facts["stateVersion"], "26.05")
         self.assertRegex(notes, "(?s)declares them: ada\n.*stateVersion")
+
+    def test_no_resolver_is_kept_that_the_deployment_removes(self):
+        routes = {"100.100.100.100": "vpn0", "9.9.9.9": "vpn0", ADDRESS: "lo", "10.0.0.1": "eth0"}
+        facts, notes = survey([link("eth0", {"local": ADDRESS}), link("vpn0", {"local": "100.64.0.7"}, kind="tun")],
+                              resolvers="\n".join(f"nameserver {server}" for server in [*routes, "bad"]),
+                              resolver_routes="\n".join(f"{to} {to} dev {name} uid 0" for to, name in routes.items()))
+        self.assertEqual(facts["nameservers"], ["9.9.9.9", "10.0.0.1"])
+        self.assertIn("100.100.100.100, which is behind vpn0", notes)
+
+    def test_a_second_network_or_source_routing_is_a_gap(self):
+        main = link("eth0", {"local": ADDRESS})
+        self.assertIn("gap: san", survey([main, link("san", {"local": "10.0.0.2"}, kind="vlan")])[1])
+        self.assertIn("not keep the interface san", survey([main, link("san", kind="vlan")])[1])
+        self.assertIn("gap: it routes by source", survey([main], rules="9:\tfrom 10.0.0.2 lookup 7")[1])
+
+    def test_a_bridge_may_have_containers_but_no_vlan_filter(self):
+        bridge = link("br0", {"local": ADDRESS}, kind="bridge")
+        links = [bridge, link("eth0", master="br0"), link("vb-a", kind="veth", master="br0")]
+        self.assertEqual(survey(links)[0]["links"][0]["interface"], "eth0")
+        bridge["linkinfo"]["info_data"] = {"vlan_filtering": 1}
+        self.assertIsNone(survey(links)[0]["links"])
+
+    def test_mirrored_grub_keeps_each_boot_directory(self):
+        def config(path):
+            values = dict.fromkeys(["bootPath", "efiSysMountPoint", "bootloaderId"], f'<string value="{path}" />')
+            values |= dict.fromkeys(["efiSupport", "efiInstallAsRemovable", "canTouchEfiVariables"],
+                                    '<bool value="false" />')
+            values |= {"devices": "<list />", "users": '<attrs><attr name="a"><null /></attr></attrs>'}
+            values |= dict.fromkeys(["extraEntries", "extraPrepareConfig"], '<string value="/nix/store/a" />')
+            attributes = "".join(f'<attr name="{name}">{value}</attr>' for name, value in values.items())
+            return f"<?xml version='1.0'?>\n<expr><attrs>{attributes}</attrs></expr>\n"
+
+        facts, notes = survey(boot_installer="install-grub", grub_configs=config("/boot0") + config("/boot1"))
+        self.assertEqual([boot["path"] for boot in facts["bootLoader"]["grub"]["mirroredBoots"]], ["/boot0", "/boot1"])
+        self.assertRegex(notes, "gap: .*extraEntries\ngap: .*users\ngap: .*extraPrepareConfig")

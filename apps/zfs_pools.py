@@ -28,7 +28,7 @@ def pool_settings(sections: dict[str, str], mounts: list[Mount], findings: Findi
     for dataset in sections["zfs-encryption"].splitlines():
         if dataset.partition("/")[0] in pools:
             findings.stop(f"the dataset {dataset} is encrypted, and the survey cannot read how it is unlocked",
-                          "boot.zfs, boot.initrd.network and its keys, unless you type its passphrase at the console")
+                          "boot.zfs, boot.initrd.network and its keys, unless you type its passphrase at each boot")
     return settings
 
 
