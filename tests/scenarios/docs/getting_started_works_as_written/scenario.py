@@ -30,6 +30,7 @@ NIXOS = {
     "etc/nixos/configuration.nix": '{ system.stateVersion = "25.11"; }\n',
     "boot/grub/state": "grub\n2.12\nno\n/dev/sda\n/boot\n{}\n",
     "etc/tmpfiles.d/nixos.conf": "f /run/current-system/bin/switch-to-configuration - - - - install-grub.sh\n",
+    "etc/fstab": "/dev/disk/by-label/nixos / ext4 x-initrd.mount 0 1\n",
     "etc/resolv.conf": "nameserver 192.168.1.254\n",
     "srv/new/bin/switch-to-configuration": """#!/bin/sh -e
 [ $1 = test ] || exit 0
