@@ -54,6 +54,7 @@ class Facts(unittest.TestCase):
     def test_no_routing_is_dropped_in_silence(self):
         links = [link("eth0", {"local": ADDRESS})]
         self.assertIsNone(survey(links, [{"dst": "default", "nexthops": []}])[0]["links"])
+        self.assertIn("gap: its route to default", survey(links, [{"dst": "default", "nexthops": []}])[1])
         routes = [{"dst": "10.1.0.0/16", "dev": "eth0", "prefsrc": ADDRESS, "metrics": [{"mtu": 1400}]},
                   {"dst": "10.2.0.0/16", "type": "blackhole"}]
         facts, notes = survey(links, routes, rules="9:\tfrom all lookup 7")
