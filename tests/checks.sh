@@ -97,6 +97,8 @@ install_programs() (
   # For the tests of volumes.
   need qemu-img=qemu-utils mke2fs=e2fsprogs xz=xz-utils zstd=zstd bzip2=bzip2 lz4=lz4 strace=strace \
     mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs
+  # For the tests of the apps.
+  need cpio=cpio
 )
 
 on_nix_files() { find . -name target -prune -o -name '*.nix' -exec "$@" {} +; }
