@@ -1,7 +1,7 @@
 """Switches a host under a timer that reboots it.
 
-An open connection proves nothing about the new system. So only a new login postpones the reboot, and only a login that begins
-after the end of the switch cancels it.
+An open connection proves nothing about the new system. So only a new login postpones the reboot, and only a login that
+begins after the end of the switch cancels it.
 """
 
 import re
