@@ -75,10 +75,14 @@ def without_hashes(text: str) -> str:
     return re.sub(r"/nix/store/\w{32}-[^/,:\s]*", "/nix/store/…", text)
 
 
+def is_system_directory(point: str) -> bool:
+    return point in EARLY_MOUNTS or bool(CRITICAL_MOUNT.fullmatch(point))
+
+
 def mount_losses(systems: Systems) -> Iterator[Loss]:
     kept = mounts(systems.new)
     for point, old in mounts(systems.booted).items():
-        is_needed = point in EARLY_MOUNTS or "x-initrd.mount" in old.options or bool(CRITICAL_MOUNT.fullmatch(point))
+        is_needed = is_system_directory(point) or "x-initrd.mount" in old.options
         if not (new := kept.get(point)):
             yield Loss(f"does not mount {point}", is_needed)
             continue
@@ -94,6 +98,12 @@ def mount_losses(systems: Systems) -> Iterator[Loss]:
             else:
                 is_critical = bool(CRITICAL_OPTION.fullmatch(option)) and (is_needed or new.blocks_boot)
             yield Loss(f"mounts {point} without the option {option}", is_critical)
+    units = set(systems.booted["mount-units"].splitlines()) - set(systems.new["mount-units"].splitlines())
+    for point in sorted(units - set(kept)):
+        yield Loss(f"does not mount {point}", is_system_directory(point))
+    host_id = systems.booted["host-id"].strip()
+    if host_id not in systems.new["host-id"] and any(mount.kind == "zfs" for mount in kept.values()):
+        yield Loss(f"imports ZFS pools without networking.hostId {host_id}")
     swaps = {systems.device(row[0]) for row in rows(systems.new["fstab"])}
     for row in rows(systems.booted["fstab"]):
         if row[2:3] == ["swap"] and systems.device(row[0]) not in swaps:

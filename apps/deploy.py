@@ -23,6 +23,7 @@ from switch import cancel_reboot, switch
 
 # As in hosts/agent.nix.
 SECRET = "/var/lib/secrets/blixard"
+FSTAB = "/etc/fstab"
 
 
 def main() -> None:
@@ -142,7 +143,9 @@ def check_survey(host: Host) -> None:
     hardware = Path(f"hardware-{host.name}.nix")
     text = hardware.read_text(errors="replace") if hardware.exists() else ""
     named = set(re.findall(r'^[^#\n]*"/dev/disk/by-uuid/([\w-]+)"', text, re.MULTILINE))
-    if named and (missing := named - set(host.run("list its disks", "ls /dev/disk/by-uuid || true").split())):
+    # The disk of an optional mount may be unplugged.
+    script = f"ls /dev/disk/by-uuid || true; grep -wE 'nofail|noauto|x-systemd.automount' {FSTAB} || true"
+    if named and (missing := named - set(re.findall(r"[\w-]+", host.read("list its disks", script)))):
         raise Failure(f"{host.name}: it lacks the disk {min(missing)} in {hardware}; no host was switched",
                       f"remove that disk from the file; after a reinstallation, delete it and {path}, and survey again")
 

@@ -42,6 +42,8 @@ describe_system() {
   if [ -d "$system" ]; then echo yes | emit exists; fi
   if [ -e "$system/initrd" ]; then describe_initrd "$system/initrd"; fi
   show "$system/etc/fstab" | emit fstab
+  show "$units"/*.mount | sed -n 's/^Where=//p' | emit mount-units
+  show "$system/etc/hostid" | od -A n -N 4 -t x4 | emit host-id
   show "$system/etc/crypttab" | emit crypttab
   show "$system/kernel-params" | emit kernel-params
   show "$system"/kernel-modules/lib/modules/*/modules.dep | sed 's/:.*//; s|.*/||' | emit modules

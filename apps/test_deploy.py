@@ -1,10 +1,12 @@
 """When a deployment stops before it reaches the next host."""
 
+import contextlib
 import unittest
 from dataclasses import dataclass
 from unittest import mock
 
 import deploy
+from local_host import LocalHostTest
 from remote import Failure, Unreachable
 
 
@@ -18,6 +20,18 @@ class FakeHost:
     def run(self, _, script):
         self.has_new_boot_default |= "switch-to-configuration boot" in script
         return "active" if self.has_agent else "failed"
+
+
+class Surveys(LocalHostTest):
+    def test_a_disk_may_be_unplugged_if_the_host_boots_without_it(self):
+        self.enterContext(contextlib.chdir(self.root))
+        self.program("ip", "")
+        self.write("hardware-alpha.nix", 'device = "/dev/disk/by-uuid/usb-1";')
+        fstab = self.write("fstab", "/dev/disk/by-uuid/usb-1 /usb ext4 ro,nofail 0 2\n")
+        self.enterContext(mock.patch("deploy.FSTAB", str(fstab)))
+        deploy.check_survey(self.host)
+        fstab.write_text("/dev/disk/by-uuid/usb-1 /usb ext4 ro 0 2\n")
+        self.assertRaisesRegex(Failure, "lacks the disk usb-1", deploy.check_survey, self.host)
 
 
 class Switches(unittest.TestCase):

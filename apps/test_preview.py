@@ -62,6 +62,14 @@ class Losses(PreviewTest):
         self.write("booted/etc/systemd/system/network-addresses-eth0.service", f"ExecStart={script} ")
         self.assertEqual(self.losses(), ["does not install GRUB on /dev/x", "does not configure the address 192.0.2.1"])
 
+    def test_mount_units_and_the_host_id_of_zfs_are_compared(self):
+        for system, host_id in [("booted", "aaaa"), ("new", "bbbb")]:
+            self.write(f"{system}/etc/hostid", host_id)
+            self.write(f"{system}/etc/fstab", "pool/root / zfs defaults")
+        self.write("booted/etc/systemd/system/etc-ssh.mount", "[Mount]\nWhere=/etc/ssh\n")
+        self.write("booted/etc/systemd/system/media.mount", "[Mount]\nWhere=/media\n")
+        self.assertEqual(self.losses(), ["does not mount /etc/ssh", "imports ZFS pools without networking.hostId 61616161"])
+
     def test_an_acknowledgement_covers_one_host_and_the_losses_that_were_shown(self):
         odd = "console='$(false)\x1b[2J"
         self.write("booted/kernel-params", f"quiet {odd}")
