@@ -98,7 +98,7 @@ def build_and_copy(hosts: list[Host]) -> dict[Host, str]:
     for host, system in systems.items():
         host.say("copying its system")
         uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", "check its free disk space")
-        nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system, host=host)
+        nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
     return systems
 
 

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+from remote import printable
+
 
 @dataclass
 class Findings:
@@ -17,8 +19,3 @@ class Findings:
 
     def warn(self, text: str) -> None:
         self.warnings.append(printable(text))
-
-
-def printable(text: str) -> str:
-    """Escapes the characters that a terminal would interpret."""
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

@@ -3,7 +3,6 @@
 import contextlib
 import ipaddress
 import json
-import os
 import re
 import shlex
 import subprocess
@@ -96,11 +95,10 @@ def script_file(name: str, *arguments: str) -> str:
     return f"set -- {shlex.join(arguments)}\n{Path(__file__).with_name(name).read_text()}"
 
 
-def nix(failure: Failure, *arguments: str, host: Host | None = None) -> str:
-    """Returns the output of a Nix command, whose messages go to the terminal. It shares the connection to `host`."""
+def nix(failure: Failure, *arguments: str) -> str:
+    """Returns the output of a Nix command, whose messages go to the terminal."""
     command = ["nix", *arguments, "--extra-experimental-features", "nix-command flakes"]
-    sharing = {"NIX_SSHOPTS": " ".join([os.environ.get("NIX_SSHOPTS", ""), *host.ssh_options]).strip()} if host else {}
-    done = subprocess.run(command, env=os.environ | sharing, stdout=subprocess.PIPE, text=True, check=False)
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
         raise failure
     return done.stdout.strip()

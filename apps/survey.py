@@ -11,7 +11,6 @@ import subprocess
 from pathlib import Path
 
 from facts import Survey, is_of_another_machine, parse_sections
-from findings import printable
 from hardware import hardware_module, hardware_settings, open_gaps
 from remote import Failure, Host, Unreachable, read_hosts, run_app
 
@@ -62,7 +61,7 @@ def read(host: Host) -> dict[str, str]:
     try:
         sections = parse_sections(host.run("read its configuration", Path(__file__).with_name("survey.sh").read_text()))
     except Unreachable as error:
-        raise Failure(printable(str(error).removeprefix("error: ").rpartition("\nhint: ")[0].replace("\n", " ")),
+        raise Failure(error.message,
                       f"check that `ssh root@{host.address}` logs in with a key; "
                       f"to leave it out, run `nix run .#survey -- --skip {host.name}`") from None
     if sections["architecture"] != "x86_64":

@@ -131,6 +131,11 @@ static_checks() {
   check "rendered files match the NixOS module" "$here/render" --check
   check "unit tests of the apps" python3 -m unittest discover --start-directory apps
   check "unit tests of the rig" python3 -m unittest discover --start-directory tests/rig
+  if (need shellcheck=shellcheck); then
+    check "lint of scripts in apps" shellcheck apps/*.sh
+  else
+    skip "lint of scripts in apps" "shellcheck cannot be installed here"
+  fi
   if install_python_tools; then
     check "lint of Python" "$python_tools/ruff" check --quiet
     check "type check of Python" "$python_tools/mypy"

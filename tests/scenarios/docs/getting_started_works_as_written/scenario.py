@@ -68,7 +68,7 @@ sed -n 's/\(.*\) answers, boot .*/hello from \1/p'
 "eval "*) exec {shutil.which("nix")} "$@" --store dummy:// ;;
 "build .#hosts --json "*) ls facts-gamma.json hardware-gamma.nix > /dev/null
   echo '[{{"outputs": {{"out": "{scratch}/built"}}}}]' ;;
-"copy "*) [ "$(ssh $NIX_SSHOPTS "${{4#ssh://}}" nix-store --add /srv/new)" = "$5" ] ;;
+"copy "*) [ "$(ssh "${{4#ssh://}}" nix-store --add /srv/new)" = "$5" ] ;;
 *) exit 1 ;;
 esac
 """,
@@ -155,7 +155,7 @@ def follow(prose):
         earlier = logins(survivor)
         code, said = run(f"nix run .#deploy -- --skip {lost.name}")
         assert code == 0 and said.index("plan for the cluster") < said.index("switching"), said
-        assert logins(survivor) - earlier == 2
+        assert logins(survivor) - earlier == 3
         lost.start()
         lost.wait_for_open_port(22)
         lost = None
