@@ -6,14 +6,9 @@ use std::collections::BTreeMap;
 use blixard_core::types::{NodeId, RaftId};
 
 use super::{Handle, Server, UNREACHABLE_TICKS};
-use crate::transport::Heartbeat;
 
 /// Interval at which the leader checks its followers.
 const CHECK_INTERVAL_TICKS: u64 = 20;
-/// How long a voter must be cut off before the leader gives way. It also limits how often leadership can change.
-const VOTER_PARTITION_TICKS: u64 = 500;
-/// A new learner also rejects the leader's connection while it prepares its data, which is slow on a slow disk.
-const LEARNER_PARTITION_TICKS: u64 = 6000;
 
 /// Tick of the last response from each follower.
 #[derive(Default)]
@@ -45,30 +40,6 @@ impl Server {
         let directory = self.directory.borrow().clone();
         let lagging: Vec<_> = unresponsive.into_iter().filter_map(|raft| directory.node_of(raft)).collect();
         self.handle.lagging.send_replace(lagging);
-    }
-
-    /// Transfers leadership to `via` if it has forwarded a heartbeat of a server that this leader cannot reach. That
-    /// server keeps its lease, but can neither receive nor propose changes until it reaches the leader.
-    pub(super) fn transfer_if_partitioned(&mut self, via: NodeId, heartbeats: &[Heartbeat]) {
-        if via == self.node_id || self.driver.transfer().is_some() {
-            return;
-        }
-        let is_forwarded = |node| node != via && heartbeats.iter().any(|heartbeat| heartbeat.node == node);
-        let cut_off = self.handle.lagging().into_iter().find(|node| is_forwarded(*node) && self.is_cut_off(*node));
-        if let Some(server) = cut_off
-            && let Ok(peer) = self.transfer(Some(via))
-        {
-            tracing::warn!(%peer, %server, "transferring leadership to a peer that reaches a server that is cut off");
-        }
-    }
-
-    /// Returns whether a server has been silent for a while because of the network, and not because of its disk.
-    fn is_cut_off(&self, node: NodeId) -> bool {
-        let Some(raft) = self.directory.borrow().get(node).and_then(|member| member.raft) else { return false };
-        let is_voter = self.driver.membership().voters.contains(&raft);
-        let limit = if is_voter { VOTER_PARTITION_TICKS } else { LEARNER_PARTITION_TICKS };
-        self.followers.heard.get(&raft).is_some_and(|heard| self.ticks - heard >= limit)
-            && self.handle.transport.faults().contains_key(&node)
     }
 }
 

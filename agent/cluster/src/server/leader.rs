@@ -219,7 +219,7 @@ impl Server {
         }
     }
 
-    /// Starts a leadership transfer. Returns the transfer target or an error message.
+    /// Starts a leadership transfer requested by a user. Returns the transfer target or an error message.
     pub(super) fn transfer(&mut self, to: Option<NodeId>) -> Result<RaftId, String> {
         let status = self.driver.status();
         if status.soft.role != Role::Leader {
@@ -228,6 +228,7 @@ impl Server {
         let peer = membership::transfer_target(&self.view.read().state, to, &status)?;
         let result = self.driver.transfer_leader(peer);
         result.map_err(|error| blixard_sys::error_chain(&error))?;
+        tracing::info!(%peer, "transferring leadership at a user's request");
         Ok(peer)
     }
 
