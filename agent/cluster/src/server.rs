@@ -44,6 +44,7 @@ mod leaderless;
 mod leases;
 pub(crate) mod local_view;
 mod notifications;
+mod partial_partition;
 mod prefetch;
 mod proposals;
 mod reads;
@@ -318,11 +319,8 @@ impl Server {
             Input::Peer(PeerEvent::Removed { by }) => return Err(NodeError::Removed { own: self.node_id, by }),
             Input::Peer(PeerEvent::Superseded { by }) => return Err(NodeError::Superseded { own: self.node_id, by }),
             Input::Peer(PeerEvent::Demoted { .. }) | Input::Demoted => self.demoted = true,
-            Input::Transfer { to, answer } => {
-                let log = |peer: &RaftId| tracing::info!(%peer, "transferring leadership at a user's request");
-                // The caller may have dropped the receiver.
-                let _ = answer.send(self.transfer(to).inspect(log));
-            }
+            // The caller may have dropped the receiver.
+            Input::Transfer { to, answer } => _ = answer.send(self.transfer(to)),
             Input::Propose(proposal) => self.propose(*proposal),
             Input::Barrier(waiting) => self.reads.barrier(waiting),
             Input::Heartbeats(heartbeats) if self.is_leader() => self.reads.heartbeats(heartbeats),
@@ -353,6 +351,9 @@ impl Server {
         let follows = driver::is_follower_response(&message);
         // These confirm lease renewals. Anything else could add writes, and delay the exit indefinitely.
         if self.closing && !follows && message.msg_type() != MessageType::MsgHeartbeat {
+            return Ok(());
+        }
+        if self.declines_transfer(&message) {
             return Ok(());
         }
         if driver::announced_snapshot(&message).is_some() {

@@ -127,7 +127,8 @@ fn limit_problems(report: &mut proto::VolumeReport) {
 /// What a server's response to a report shows about its link and its clock.
 struct Response {
     server: NodeName,
-    round_trip: Duration,
+    /// `None` if the call has failed although the leader reaches the server.
+    round_trip: Option<Duration>,
     offset: Option<Offset>,
 }
 
@@ -135,17 +136,25 @@ struct Response {
 async fn send(handle: Handle, server: NodeId, report: proto::VolumeReport) -> Option<Response> {
     let sent_at = now().0;
     let started = Instant::now();
-    match call_server(&handle, server, Rpc::ReportVolumeStatus, &report, SEND_TIMEOUT).await {
-        Ok(proto::ReportVolumeStatusReply { received_at }) => Some(Response {
-            round_trip: started.elapsed(),
-            offset: received_at.map(|received_at| Offset::new(sent_at, received_at, now().0)),
-            server: handle.read(|state, _| Some(state.nodes().get(&server)?.name.clone())).ok()??,
-        }),
+    let reply = call_server(&handle, server, Rpc::ReportVolumeStatus, &report, SEND_TIMEOUT).await;
+    let round_trip = started.elapsed();
+    let name = handle.read(|state, _| Some(state.nodes().get(&server)?.name.clone())).ok()??;
+    match reply {
+        Ok(proto::ReportVolumeStatusReply { received_at }) => {
+            let offset = received_at.map(|received_at| Offset::new(sent_at, received_at, now().0));
+            Some(Response { server: name, round_trip: Some(round_trip), offset })
+        }
         Err(error) => {
             tracing::debug!(%error, "cannot send this host's report to a server");
-            None
+            is_following(&handle, server).then_some(Response { server: name, round_trip: None, offset: None })
         }
     }
+}
+
+/// Returns whether `server` is known to follow the leader. Only a server that has a leader itself knows that.
+fn is_following(handle: &Handle, server: NodeId) -> bool {
+    let is_alive = handle.read(|state, own| own.raft.is_some() && own.leader.is_some() && state.is_alive(server));
+    is_alive.unwrap_or(false) && !handle.lagging().contains(&server)
 }
 
 /// Returns the last response of each server within [`RESPONSE_WAIT`]. The other calls continue.
@@ -166,7 +175,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_response_delays_no_report_and_counts_with_the_next() {
-        let response = || Response { server: "beta".parse().unwrap(), round_trip: RESPONSE_WAIT, offset: None };
+        let response = || Response { server: "beta".parse().unwrap(), round_trip: Some(RESPONSE_WAIT), offset: None };
         let (respond, responded) = tokio::sync::oneshot::channel();
         let mut calls = JoinSet::new();
         calls.spawn(async move { responded.await.ok().map(|()| response()) });

@@ -162,7 +162,7 @@ impl Server {
         if !self.may_decide() {
             return waiting.fail(AttemptError::NotLeader(self.driver.soft_state().leader));
         }
-        self.transfer_if_partitioned(via, &heartbeats);
+        self.detect_partial_partition(via, &heartbeats);
         let view = self.view.read();
         let now = boot_time::now();
         let denial = |Heartbeat { node, epoch, agent }| {

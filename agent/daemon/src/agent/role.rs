@@ -139,6 +139,8 @@ where
         let on_wait = |reason| _ = self.stage.send_replace(Stage::Waiting(reason));
         let stored = data.enrollment.take();
         let enrollment = tokio::select! {
+            // A member that must stop already does so in order, renewing its lease while it closes its store.
+            biased;
             enrollment = Enrollment::load_or_enroll(config, secrets.as_ref(), &mut data.store, stored, options.max_level, on_wait) => {
                 enrollment.map_err(AgentError::Enrollment)?
             }

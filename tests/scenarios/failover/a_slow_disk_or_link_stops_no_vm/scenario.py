@@ -71,16 +71,31 @@ with subtest("a leader whose disk hangs gives way, and its worker follows anothe
     assert wait_for_cluster(machines, servers=3)["leader"] != stalled.name
     assert_no_suspension()
 
-with subtest("a server that is cut off from only the leader keeps its lease, and the third server takes over"):
+with subtest("a server that is cut off from only the leader keeps its lease, and a fast third server takes over"):
     lead_from(alpha, servers)
-    network.partition(["alpha"], ["beta"])
+    with slow_syncs([gamma], 2000):
+        before = status(alpha)["cluster"]
+        network.partition(["alpha"], ["beta"])
+        wait_for_problem(alpha, "server-lagging")
+        for _ in range(3):
+            wait_for_renewals(beta)
+        assert status(alpha)["cluster"]["term"] == before["term"]
     wait_for("the transfer", lambda: status(gamma)["cluster"], lambda seen: seen and seen["leader"] == "gamma")
     beta.succeed("blixard node uncordon beta")
+    wait_for("the notice", lambda: gamma.execute("blixard status")[1], lambda said: "to beta fails" in said)
+    assert_no_suspension()
+
+with subtest("a leader whose disk hangs stays if the others cannot reach each other"):
+    with disks[gamma].frozen():
+        gamma.succeed("systemd-run blixard node cordon beta")
+        gamma.wait_until_succeeds("journalctl -u blixard --since=-5s --grep 'disk has stalled'", timeout=MAX_WAIT)
+        wait_for_renewals(delta)
     network.heal()
     assert_no_suspension()
 
 with subtest("round trips take 500 ms for longer than a lease"), long_round_trips(machines, 500):
-    assert wait_for_problem(alpha, "link-slow")["severity"] == "notice"
+    wait_for("the notice", lambda: alpha.execute("blixard status")[1],
+             lambda said: re.search(r"notice link-slow: .* from delta to alpha takes", said))
     assert metric(alpha, "round_trip_seconds") >= 0.5
     assert_no_suspension()
 
