@@ -156,8 +156,7 @@ impl Server {
         }
     }
 
-    fn send(&mut self, mut messages: Vec<Message>) {
-        self.add_transfer_condition(&mut messages);
+    fn send(&mut self, messages: Vec<Message>) {
         self.offer_snapshots(&messages);
         self.handle.transport.send(messages);
     }

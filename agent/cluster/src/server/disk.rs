@@ -237,9 +237,9 @@ impl Checkpointer {
         self.store.as_mut()
     }
 
-    /// Takes the store, which must be idle. No checkpoint begins afterwards.
-    pub(super) fn take_store(&mut self) -> Store {
-        self.store.take().expect("no checkpoint is in progress")
+    /// Closes the store, which must be idle.
+    pub(super) async fn close(&mut self) {
+        self.store.take().expect("no checkpoint is in progress").close().await;
     }
 
     /// Discards the rows that a snapshot replaces.
