@@ -1,5 +1,6 @@
 """Builds all hosts in site.nix, gives them the cluster secret, and switches them one at a time.
 
+No host is switched if one would lose something that it needs to boot or to be reached.
 A new system becomes a host's boot default only once the host admits a new SSH login with it. Otherwise the host reboots into
 its previous system.
 """
@@ -7,25 +8,22 @@ its previous system.
 import argparse
 import base64
 import contextlib
-import fcntl
 import json
-import os
 import re
 import secrets
-import time
+import shlex
 from pathlib import Path
 
 from facts import is_of_another_machine
-from outcome import POLL_SECONDS, errors_of, has_members, has_quorum, read_status, report, wait_for_status
-from remote import Failure, Host, Unreachable, nix, read_hosts, run_app
+from lock import Locks
+from outcome import errors_of, find_member, has_members, has_quorum, read_status, report, wait_for_status
+from preview import ask_about_removals, record_losses, refuse_losses, show_losses, show_plan
+from remote import Failure, Host, Unreachable, nix, printable, read_hosts, run_app, shared_connections
+from switch import cancel_reboot, switch
 
 # As in hosts/agent.nix.
 SECRET = "/var/lib/secrets/blixard"
-UNIT = "blixard-deploy.service"
-RESULT = "/run/blixard-deploy.result"
-LOG = "/run/blixard-deploy.log"
-HEARTBEAT = "/run/blixard-deploy.heartbeat"
-GIVEN_UP = "/run/blixard-deploy.given-up"
+FSTAB = "/etc/fstab"
 
 
 def main() -> None:
@@ -34,6 +32,9 @@ def main() -> None:
     parser.add_argument("--timeout", type=int, default=300, metavar="SECONDS",
                         help="how long to wait for a login after a switch, and for a healthy cluster (default: 300)")
     parser.add_argument("--skip", action="append", default=[], metavar="HOST", help="leave out a host that is down")
+    parser.add_argument("--dry-run", action="store_true", help="copy the systems, show what they would change, and stop")
+    parser.add_argument("--accept-loss", action="append", default=[], metavar="HOST",
+                        help="deploy although this host loses something that it may need to boot or to be reached")
     arguments = parser.parse_args()
     if arguments.timeout < 1:
         parser.error("--timeout must be positive")
@@ -41,17 +42,55 @@ def main() -> None:
     hosts = [host for host in listed if host.name not in arguments.skip]
     if not hosts or len(hosts) + len(set(arguments.skip)) != len(listed):
         parser.error("--skip must name hosts in site.nix, but not all")
-    lock_flake()
+    if not set(arguments.accept_loss) <= {host.name for host in listed}:
+        parser.error("--accept-loss must name hosts in site.nix")
+    with shared_connections(hosts) as connected, contextlib.closing(Locks()) as locks:
+        if not arguments.dry_run:
+            take_over(connected, locks, arguments.timeout)
+        deploy(connected, locks, arguments)
+
+
+def take_over(hosts: list[Host], locks: Locks, timeout: int) -> None:
+    """Locks the hosts, and cancels the reboots that an interrupted deployment has left."""
+    locks.lock_flake()
+    unreachable = []
     for host in hosts:
-        # The next step reports an unreachable host, which must not cause the reboot of another.
-        with contextlib.suppress(Unreachable):
-            cancel_reboot(host, arguments.timeout)
+        try:
+            locks.acquire(host)
+            cancel_reboot(host, timeout)
+        except Unreachable as failure:
+            # An unreachable host must not cause the reboot of another.
+            unreachable.append(failure)
+    if unreachable:
+        raise unreachable[0]
+
+
+def deploy(hosts: list[Host], locks: Locks, arguments: argparse.Namespace) -> None:
     for host in hosts:
         check_survey(host)
-    share_secret(hosts, may_create=not arguments.skip)
-    status = read_status(hosts[0])
-    for name in sorted({node["name"] for node in status.get("nodes", [])} - {host.name for host in listed}):
+    if not arguments.dry_run:
+        share_secret(hosts, may_create=not arguments.skip)
+    systems = build_and_copy(hosts)
+    losses = {host: show_losses(host, system) for host, system in systems.items()}
+    member, status = find_member(hosts)
+    listed = {host.name for host in hosts} | set(arguments.skip)
+    for name in sorted({printable(node["name"]) for node in status.get("nodes", [])} - listed):
         print(f"warning: {name} is not in site.nix, but stays a member until you run `blixard node remove {name}`")
+    removed = show_plan(member, systems[member], status)
+    refuse_losses(losses, arguments.accept_loss)
+    if arguments.dry_run:
+        return
+    ask_about_removals(removed)
+    record_losses(losses)
+    install(systems, locks, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
+    if arguments.boot:
+        print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
+    else:
+        report(hosts, errors_of(status), arguments.timeout)
+
+
+def build_and_copy(hosts: list[Host]) -> dict[Host, str]:
+    """Returns the store path of each host's new system."""
     unbuilt = Failure("cannot build the hosts; none was switched", "fix the error above")
     (built,) = json.loads(nix(unbuilt, "build", ".#hosts", "--json", "--no-link"))
     systems = {host: str(Path(built["outputs"]["out"], host.name).readlink()) for host in hosts}
@@ -60,20 +99,17 @@ def main() -> None:
         host.say("copying its system")
         uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", "check its free disk space")
         nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
-    install(systems, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
-    if arguments.boot:
-        print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
-    else:
-        report(hosts, errors_of(status), arguments.timeout)
+    return systems
 
 
-def install(systems: dict[Host, str], *, is_for_next_boot: bool, timeout: int) -> None:
+def install(systems: dict[Host, str], locks: Locks, *, is_for_next_boot: bool, timeout: int) -> None:
     """Installs the systems in order, and stops at the first failure."""
     hosts = list(systems)
     for host, system in systems.items():
         if not is_for_next_boot:
             # It may have had another name, or its own agent may still be down from a failed deployment.
             was_member = has_quorum(read_status(host)) or any(has_members(read_status(other), [host]) for other in hosts)
+            locks.check(host)
             switch(host, system, timeout)
             if was_member and not has_quorum(wait_for_status(host, has_quorum, timeout)):
                 raise agent_failure(host, "has not rejoined the cluster, and its boot default is unchanged")
@@ -81,16 +117,10 @@ def install(systems: dict[Host, str], *, is_for_next_boot: bool, timeout: int) -
             for switched in dict.fromkeys([hosts[0], host]):
                 if not is_active(switched, "blixard.service"):
                     raise agent_failure(switched, f"is not running, so the boot default of {host.name} is unchanged")
+        locks.check(host)
+        path = shlex.quote(system)
         host.run("make the system its boot default",
-                 f"nix-env --profile /nix/var/nix/profiles/system --set {system}; {system}/bin/switch-to-configuration boot")
-
-
-def lock_flake() -> None:
-    """Excludes other deployments from this directory until the process exits."""
-    try:
-        fcntl.flock(os.open(".", os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise Failure("another deployment of this flake is running", "wait for it to finish") from None
+                 f"nix-env --profile /nix/var/nix/profiles/system --set {path}; {path}/bin/switch-to-configuration boot")
 
 
 def is_active(host: Host, unit: str) -> bool:
@@ -104,13 +134,6 @@ def agent_failure(host: Host, what: str) -> Failure:
                    "see `journalctl -u blixard` there; deploy a fix, or boot its previous system")
 
 
-def cancel_reboot(host: Host, timeout: int) -> None:
-    """Confirms the switch of an interrupted deployment."""
-    if is_active(host, UNIT):
-        host.say("waiting for an earlier switch; it reboots if this command ends meanwhile")
-        confirm(host, timeout)
-
-
 def check_survey(host: Host) -> None:
     """Fails if the host is not the one that was surveyed, or has been reinstalled since."""
     path = Path(f"facts-{host.name}.json")
@@ -120,7 +143,9 @@ def check_survey(host: Host) -> None:
     hardware = Path(f"hardware-{host.name}.nix")
     text = hardware.read_text(errors="replace") if hardware.exists() else ""
     named = set(re.findall(r'^[^#\n]*"/dev/disk/by-uuid/([\w-]+)"', text, re.MULTILINE))
-    if named and (missing := named - set(host.run("list its disks", "ls /dev/disk/by-uuid || true").split())):
+    # The disk of an optional mount may be unplugged.
+    script = f"ls /dev/disk/by-uuid || true; grep -wE 'nofail|noauto|x-systemd.automount' {FSTAB} || true"
+    if named and (missing := named - set(re.findall(r"[\w-]+", host.read("list its disks", script)))):
         raise Failure(f"{host.name}: it lacks the disk {min(missing)} in {hardware}; no host was switched",
                       f"remove that disk from the file; after a reinstallation, delete it and {path}, and survey again")
 
@@ -144,59 +169,9 @@ def share_secret(hosts: list[Host], may_create: bool) -> None:
             host.say("installing the cluster secret")
             host.run("install the cluster secret", f"""
                 umask 077; mkdir -p {Path(SECRET).parent}
-                echo {secret} | base64 -d > {SECRET}.new; sync {SECRET}.new
+                echo {shlex.quote(secret)} | base64 -d > {SECRET}.new; sync {SECRET}.new
                 [ -s {SECRET} ] || rm -f {SECRET}
                 ln {SECRET}.new {SECRET}; rm {SECRET}.new""")
-
-
-def switch(host: Host, system: str, timeout: int) -> None:
-    """Activates a system in a unit on the host, which outlasts the connection, and reboots the host once logins cease."""
-    host.say(f"switching, with the output in {LOG} there; it reboots if this command ends meanwhile")
-    # networkd applies its configuration shortly after the switch.
-    activation = f"sleep 1; {system}/bin/switch-to-configuration test > {LOG} 2>&1; code=$?; sleep 2; echo $code > {RESULT}"
-    watchdog = (f"idle=0; while [ $idle -lt {timeout} ]; do sleep 1; idle=$((idle + 1)); "
-                f"! rm {HEARTBEAT} 2> /dev/null || idle=0; done; touch {GIVEN_UP}; systemctl reboot")
-    try:
-        host.run("start the switch", f"""
-            rm -f {RESULT} {GIVEN_UP}
-            systemd-run --quiet --collect --unit {UNIT} -E PATH -E LOCALE_ARCHIVE /bin/sh -c '({activation}) & {watchdog}'
-        """)
-        result = confirm(host, timeout)
-    except KeyboardInterrupt:
-        host.say(f"it reboots into its previous system in {timeout} s, unless you deploy again")
-        raise
-    if result != "0":
-        log = host.run("read the log of the switch", f"tail -n 30 {LOG}").strip()
-        raise Failure(f"{host.name}: the switch has failed, and its boot default is unchanged:\n{log}",
-                      "fix that, and deploy again; if NixOS demands a reboot, run `nix run .#deploy -- --boot`")
-
-
-def confirm(host: Host, timeout: int) -> str:
-    """Waits for the exit status of a switch, and cancels the reboot. The script can be repeated if its output is lost."""
-    script = f"""
-        if [ -e {GIVEN_UP} ]; then echo rebooted
-        elif [ -s {RESULT} ]; then systemctl stop {UNIT} || ! systemctl is-active --quiet {UNIT}; cat {RESULT}
-        elif systemctl is-active --quiet {UNIT}; then touch {HEARTBEAT}; echo running
-        else echo rebooted
-        fi"""
-    reached_at = noted_at = time.monotonic()
-    while time.monotonic() - reached_at < timeout:
-        time.sleep(POLL_SECONDS)
-        try:
-            result = host.run("confirm the switch", script).split()[-1]
-        except Unreachable:
-            continue
-        if result == "rebooted":
-            raise Failure(f"{host.name}: it has returned to its previous system with a reboot during the switch",
-                          "see `journalctl --boot -1` there, and deploy again")
-        if result != "running":
-            return result
-        reached_at = time.monotonic()
-        if reached_at - noted_at > timeout:
-            noted_at = reached_at
-            host.say(f"still switching; see {LOG} there. After Ctrl-C, it reboots into its previous system")
-    raise Failure(f"{host.name}: cannot log in after the switch, so the host returns to its previous system with a reboot",
-                  f"check sshKey in site.nix, and the network in facts-{host.name}.json")
 
 
 if __name__ == "__main__":

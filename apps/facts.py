@@ -1,17 +1,23 @@
 """Turns the output of survey.sh into the facts from which hosts/machine.nix configures a host."""
 
-import ipaddress
 import json
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from boot_loader import read_boot_loader
+from findings import Findings
+from resolvers import nameservers
+
 Table = dict[str, Any]
 # The uids of NixOS's normal users.
 NORMAL_UIDS = range(1000, 30000)
 BLIXARD_INTERFACES = ("blixard", "bx-")
 FLOATING_LABEL = "blixard-float"
+# The interfaces that reach a physical network through another one.
+STACKED_KINDS = ("bond", "team", "vlan")
+WHOLE_NETWORK = "all its network settings"
 
 
 def parse_sections(output: str) -> dict[str, str]:
@@ -33,25 +39,25 @@ def is_of_another_machine(path: Path, address: str, interfaces: str) -> bool:
 
 @dataclass
 class Survey:
-    """`notes` collects what the facts do not keep, or only assume."""
-
     sections: dict[str, str]
     address: str
-    notes: list[str] = field(default_factory=list)
+    findings: Findings = field(default_factory=Findings)
+    removed_interfaces: set[str] = field(default_factory=set)
 
     def facts(self) -> Table:
         """`links` and `bootLoader` are null if the host needs a module of its own for them."""
         self._note_users()
+        links = self._links()
         return {
-            "bootLoader": self._boot_loader(),
+            "bootLoader": read_boot_loader(self.sections, self.findings),
             "capacity": {
                 "cpus": int(self.sections["cpus"]),
                 "diskMiB": int(self.sections["disk-mib"]),
                 "memoryMiB": int(self.sections["memory-kib"]) // 1024,
             },
             "hostId": self.sections["host-id"] or None,
-            "links": self._links(),
-            "nameservers": self._nameservers(),
+            "links": links,
+            "nameservers": nameservers(self.sections, self.removed_interfaces, self.findings),
             "sshPort": int(self.sections["ssh-port"]),
             "stateVersion": self._state_version(),
         }
@@ -59,60 +65,49 @@ class Survey:
     def _note_users(self) -> None:
         uids = dict(line.split(":") for line in self.sections["passwd"].splitlines())
         if users := [user for user in self.sections["users"].split() if int(uids.get(user, 0)) in NORMAL_UIDS]:
-            self.notes.append(f"the deployment removes these users, unless host.nix declares them: {', '.join(users)}")
-
-    def _boot_loader(self) -> Table | None:
-        installer = self.sections["boot-installer"]
-        state = self.sections["grub-state"].splitlines()
-        if installer == "install-systemd-boot" and self.sections["esp"]:
-            return {"systemd-boot": {"enable": True}, "efi": {"efiSysMountPoint": self.sections["esp"]}}
-        if installer == "install-grub" and len(state) >= 5:
-            efi_target, devices, esp = state[2:5]
-            has_efi = efi_target in ("only", "both")
-            grub = {"enable": True, "devices": (devices or "nodev").split(","), "efiSupport": has_efi,
-                    "efiInstallAsRemovable": has_efi and not self.sections["grub-entries"]}
-            return {"grub": grub, "efi": {"efiSysMountPoint": esp or "/boot"}}
-        self.notes.append("its boot loader is neither systemd-boot nor GRUB; configure it in a module of the host")
-        return None
+            self.findings.warn(f"the deployment removes these users, unless host.nix declares them: {', '.join(users)}")
 
     def _state_version(self) -> str:
         versions: set[str] = set(re.findall(r'stateVersion *=[^"]*"(\d\d[.]\d\d)"', self.sections["state-versions"]))
         if len(versions) == 1:
             return versions.pop()
         release = self.sections["release"]
-        self.notes.append(f"/etc/nixos does not show its stateVersion; correct {release} if it was installed earlier")
+        self.findings.warn(f"/etc/nixos does not show its stateVersion; correct {release} if it was installed earlier")
         return release
 
-    def _nameservers(self) -> list[str]:
-        listed = re.findall(r"^nameserver\s+([0-9a-fA-F.:]+)\s*$", self.sections["resolvers"], re.MULTILINE)
-        servers = [server for server in dict.fromkeys(listed) if not ipaddress.ip_address(server).is_loopback]
-        if not servers:
-            self.notes.append("it has no DNS server but itself; set networking.nameservers in host.nix")
-        return servers
-
     def _links(self) -> list[Table] | None:
-        if not self._has_plain_routing():
-            return None
+        is_reproducible = self._has_plain_routing()
         links: list[Table] = json.loads(self.sections["links"])
         kept = []
         for link in links:
             addresses = [one for one in link["addr_info"] if self._is_kept(one)]
             name = link["ifname"]
-            if not addresses or name.startswith(BLIXARD_INTERFACES):
+            if name.startswith(BLIXARD_INTERFACES):
+                continue
+            if not addresses:
+                if _kind(link) in STACKED_KINDS:
+                    self.findings.warn(f"the deployment does not keep the interface {name}")
                 continue
             routes = self._routes(name)
             is_main = any(one["local"] == self.address for one in addresses)
             ports = [other for other in links if other.get("master") == name and _kind(other) != "tun"]
-            is_bridge = _kind(link) == "bridge" and len(ports) == 1
+            # Beside a card, a veth belongs to a container.
+            ports = [port for port in ports if _kind(port) != "veth"] or ports
+            is_bridge = _kind(link) == "bridge" and len(ports) == 1 and not _filters_vlans(link)
             card = ports[0] if is_bridge else link
             if not self._is_wired(card, is_main):
+                kind = _kind(card) or ("Wi-Fi" if card["link_type"] == "ether" else card["link_type"])
                 if is_main or any(route["Destination"].endswith("/0") for route in routes):
-                    self.notes.append(f"{name} is no plain wired interface; configure the network in a module of the host")
-                    return None
-                self.notes.append(f"the deployment does not keep the interface {name}")
+                    self.findings.stop(f"its uplink {name} is not a plain wired interface ({kind})", WHOLE_NETWORK)
+                    is_reproducible = False
+                elif any(_kind(one) in (None, *STACKED_KINDS) for one in [link, *ports]) and name != "lo":
+                    self.findings.stop(f"{name} is not a plain wired interface ({kind})", "the settings of that interface")
+                else:
+                    self.findings.warn(f"the deployment does not keep the interface {name}")
+                    self.removed_interfaces.add(name)
                 continue
             for leased in (one["local"] for one in addresses if one.get("dynamic")):
-                self.notes.append(f"its dynamic address {leased} becomes static; reserve it in the DHCP server")
+                self.findings.warn(f"its dynamic address {leased} becomes static; reserve it in the DHCP server")
             kept.append({
                 "interface": card["ifname"],
                 "permanentMac": card.get("permaddr", card["address"]),
@@ -123,20 +118,26 @@ class Survey:
                 "addresses": [_address(one) for one in addresses],
                 "routes": routes,
             })
+        if not is_reproducible:
+            return None
         if not any(link["isMain"] for link in kept):
-            self.notes.append(f"no interface has {self.address}; check that the other hosts reach it at that address")
+            self.findings.warn(f"no interface has {self.address}; check that the other hosts reach it at that address")
         return kept
 
     def _has_plain_routing(self) -> bool:
         routes = [route for section in ("routes4", "routes6") for route in json.loads(self.sections[section] or "[]")]
         for route in routes:
             if "nexthops" in route and route.get("protocol") != "ra":
-                self.notes.append(f"its route to {route['dst']} has several paths; configure the network in a module")
+                self.findings.stop(f"its route to {route['dst']} has several paths", WHOLE_NETWORK)
                 return False
             if "type" in route:
-                self.notes.append(f"the deployment does not keep the {route['type']} route to {route['dst']}")
-        for rule in self.sections["rules"].splitlines():
-            self.notes.append(f"the deployment does not keep the routing rule {' '.join(rule.split())}")
+                self.findings.warn(f"the deployment does not keep the {route['type']} route to {route['dst']}")
+        for rule in (" ".join(line.split()) for line in self.sections["rules"].splitlines()):
+            # The rules of VPN clients apply to all sources. A rule for one source selects its uplink.
+            if "from all" not in rule:
+                self.findings.stop(f"it routes by source address ({rule})", WHOLE_NETWORK)
+                return False
+            self.findings.warn(f"the deployment does not keep the routing rule {rule}")
         return True
 
     def _is_kept(self, address: Table) -> bool:
@@ -174,6 +175,10 @@ class Survey:
 def _kind(link: Table) -> str | None:
     kind: str | None = link.get("linkinfo", {}).get("info_kind")
     return kind
+
+
+def _filters_vlans(bridge: Table) -> bool:
+    return bool(bridge["linkinfo"].get("info_data", {}).get("vlan_filtering"))
 
 
 def _address(found: Table) -> Table:

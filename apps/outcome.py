@@ -6,12 +6,13 @@ import time
 from collections.abc import Callable
 
 from facts import Table
-from remote import Failure, Host
+from remote import Failure, Host, printable
 
 # The code and the subject of each.
 Errors = set[tuple[str, str]]
 MANIFEST = "/etc/blixard/manifest.json"
 FAILED_UPDATES = {"update-blocked", "update-halted", "update-rolled-back"}
+CRASHES = {"instance-crash-loop", "instance-failed"}
 POLL_SECONDS = 1
 
 
@@ -21,11 +22,11 @@ def report(hosts: list[Host], known: Errors, timeout: int) -> None:
     wait_for_status(hosts[0], lambda seen: has_quorum(seen) and runs_own_manifest(hosts[0]), timeout)
     is_current = runs_own_manifest(hosts[0])
     status = wait_for_status(hosts[0], lambda seen: not is_current or has_ended(seen, hosts, known), timeout)
-    print("\n" + hosts[0].run("read the status", "blixard status 2>&1 || true"))
+    print("\n" + printable(hosts[0].run("read the status", "blixard status 2>&1 || true")))
     for service in status.get("services", []):
         for port in service["ports"]:
             for address in [port["address"]] if port["address"] else [host.bracketed for host in hosts]:
-                print(f"{service['vm']}: {endpoint(address, port)}")
+                print(printable(f"{service['vm']}: {endpoint(address, port)}"))
     sys.stdout.flush()
     if has_quorum(status) and not is_current:
         raise Failure("all hosts have switched, but the cluster runs another manifest than theirs",
@@ -46,14 +47,23 @@ def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int
 
 
 def query(host: Host, command: str) -> Table:
-    # A login script may have printed something first.
-    output = host.run("read the status", f"echo @@; blixard {command} --json || true")
-    response: Table = json.loads(output.rpartition("@@\n")[2] or "{}")
+    output = host.read("read the status", f"blixard {command} --json || true")
+    response: Table = json.loads(output or "{}")
     return response
 
 
 def read_status(host: Host) -> Table:
     return query(host, "status")
+
+
+def find_member(hosts: list[Host]) -> tuple[Host, Table]:
+    """Returns the host that knows the most about the cluster, and its status. A host may be new, or its agent down."""
+    statuses = {}
+    for host in hosts:
+        statuses[host] = read_status(host)
+        if has_quorum(statuses[host]):
+            return host, statuses[host]
+    return max(statuses.items(), key=lambda each: len(each[1].get("nodes", [])))
 
 
 def runs_own_manifest(host: Host) -> bool:
@@ -86,11 +96,14 @@ def has_ended(status: Table, hosts: list[Host], known: Errors) -> bool:
 
 def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:
     """`known` has the errors from before the deployment, which do not count against it."""
+    # A crashing instance alternates between several states and errors.
+    crashing = {subject for code, subject in known if code in CRASHES}
+    excused = {json.loads(subject)["name"] for subject in crashing}
     return (
         has_members(status, hosts)
         and not update_states(status) & {"going", "returning"}
-        and errors_of(status) <= known
-        and all(vm["state"] not in ("pending", "starting") for vm in status["vms"]))
+        and all(subject in crashing and code.startswith("instance-") for code, subject in errors_of(status) - known)
+        and all(vm["state"] not in ("pending", "starting") or vm["instance"] in excused for vm in status["vms"]))
 
 
 def endpoint(address: str, port: Table) -> str:

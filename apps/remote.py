@@ -1,22 +1,31 @@
 """The hosts in site.nix, and the commands that the apps run on them and on the workstation."""
 
+import contextlib
 import ipaddress
 import json
 import re
+import shlex
 import subprocess
 import sys
-from collections.abc import Callable
-from dataclasses import dataclass
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-# Each connection is a new login, which shows that the host still admits one.
-SSH_OPTIONS = ["-o", "ControlPath=none", "-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=5"]
+SSH_OPTIONS = ["-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=5"]
 SSH_ERROR = 255
+OUTPUT_MARK = "@@blixard-output@@"
+
+
+def printable(text: str) -> str:
+    """Escapes the control characters in text from a host, which a terminal would interpret."""
+    return "".join(each if each.isprintable() or each in "\n\t" else ascii(each)[1:-1] for each in text)
 
 
 class Failure(Exception):
     def __init__(self, message: str, hint: str) -> None:
-        super().__init__(f"error: {message}\nhint: {hint}")
+        super().__init__(printable(f"error: {message}\nhint: {hint}"))
+        self.message = message
 
 
 class Unreachable(Failure):
@@ -27,15 +36,23 @@ class Unreachable(Failure):
 class Host:
     name: str
     address: str
+    # The socket of a shared SSH connection. Without one, each command is a login.
+    control_path: Path | None = None
 
     @property
     def bracketed(self) -> str:
         return f"[{self.address}]" if ":" in self.address else self.address
 
-    def run(self, step: str, script: str) -> str:
+    @property
+    def ssh_options(self) -> list[str]:
+        sharing = ["-o", "ControlMaster=auto", "-o", "ControlPersist=60"] if self.control_path else []
+        return [*SSH_OPTIONS, *sharing, "-o", f"ControlPath={self.control_path or 'none'}"]
+
+    def run(self, step: str, script: str, *, may_log_in: bool = True) -> str:
         """Returns the output of a script that root runs. `step` completes "cannot" in an error."""
+        options = self.ssh_options + ([] if may_log_in else ["-o", "ProxyCommand=false"])
         # The script may contain a secret, and root's shell may be any, so it is no argument.
-        done = subprocess.run(["ssh", *SSH_OPTIONS, f"root@{self.address}", "sh -eu"], capture_output=True, text=True,
+        done = subprocess.run(["ssh", *options, f"root@{self.address}", "sh -eu"], capture_output=True, text=True,
                               input=f"{{\n{script}\n}} < /dev/null\n", errors="replace", check=False)
         message = f"{self.name}: cannot {step}: {done.stderr.strip() or f'exit status {done.returncode}'}"
         if done.returncode == SSH_ERROR:
@@ -45,8 +62,37 @@ class Host:
             raise Failure(message, f"fix that on {self.name}, and run this command again")
         return done.stdout
 
+    def read(self, step: str, script: str) -> str:
+        """Like `run`, but leaves out what a login script prints."""
+        return self.run(step, f"echo {OUTPUT_MARK}\n{script}").partition(f"{OUTPUT_MARK}\n")[2]
+
+    def log_out(self) -> None:
+        """Closes the shared connection, so that the next command is a new login."""
+        if self.control_path and self.control_path.exists():
+            command = ["ssh", *self.ssh_options, "-O", "exit", f"root@{self.address}"]
+            subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+            self.control_path.unlink(missing_ok=True)
+
     def say(self, text: str) -> None:
-        print(f"{self.name}: {text}", flush=True)
+        print(printable(f"{self.name}: {text}"), flush=True)
+
+
+@contextlib.contextmanager
+def shared_connections(hosts: list[Host]) -> Iterator[list[Host]]:
+    """Yields the hosts with one connection each, because a login can cost a passphrase or the touch of a key."""
+    # TMPDIR can be too long for the path of a socket.
+    with tempfile.TemporaryDirectory(prefix="blixard-", dir="/tmp") as directory:
+        sharing = [replace(host, control_path=Path(directory, str(number))) for number, host in enumerate(hosts)]
+        try:
+            yield sharing
+        finally:
+            for host in sharing:
+                host.log_out()
+
+
+def script_file(name: str, *arguments: str) -> str:
+    """Returns the text of a script in this directory, with its arguments set."""
+    return f"set -- {shlex.join(arguments)}\n{Path(__file__).with_name(name).read_text()}"
 
 
 def nix(failure: Failure, *arguments: str) -> str:

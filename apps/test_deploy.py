@@ -1,11 +1,13 @@
 """When a deployment stops before it reaches the next host."""
 
+import contextlib
 import unittest
 from dataclasses import dataclass
 from unittest import mock
 
 import deploy
-from remote import Failure
+from local_host import LocalHostTest
+from remote import Failure, Unreachable
 
 
 @dataclass(eq=False)
@@ -20,9 +22,22 @@ class FakeHost:
         return "active" if self.has_agent else "failed"
 
 
+class Surveys(LocalHostTest):
+    def test_a_disk_may_be_unplugged_if_the_host_boots_without_it(self):
+        self.enterContext(contextlib.chdir(self.root))
+        self.program("ip", "")
+        self.write("hardware-alpha.nix", 'device = "/dev/disk/by-uuid/usb-1";')
+        fstab = self.write("fstab", "/dev/disk/by-uuid/usb-1 /usb ext4 ro,nofail 0 2\n")
+        self.enterContext(mock.patch("deploy.FSTAB", str(fstab)))
+        deploy.check_survey(self.host)
+        fstab.write_text("/dev/disk/by-uuid/usb-1 /usb ext4 ro 0 2\n")
+        self.assertRaisesRegex(Failure, "lacks the disk usb-1", deploy.check_survey, self.host)
+
+
 class Switches(unittest.TestCase):
     def setUp(self):
         self.hosts = [FakeHost("alpha"), FakeHost("beta"), FakeHost("gamma")]
+        self.locks = mock.Mock()
 
     def switch_all(self, switch, members=()):
         def read_status(host):
@@ -31,7 +46,7 @@ class Switches(unittest.TestCase):
         with mock.patch("outcome.read_status", read_status), mock.patch.multiple(
             deploy, read_status=read_status, switch=lambda host, *_: switch(host)
         ):
-            deploy.install(dict.fromkeys(self.hosts, "/system"), is_for_next_boot=False, timeout=0)
+            deploy.install(dict.fromkeys(self.hosts, "/system"), self.locks, is_for_next_boot=False, timeout=0)
 
     def installed(self):
         return [host.name for host in self.hosts if host.has_new_boot_default]
@@ -39,6 +54,19 @@ class Switches(unittest.TestCase):
     def test_the_hosts_of_a_new_cluster_need_no_quorum(self):
         self.switch_all(lambda _: None)
         self.assertEqual(self.installed(), ["alpha", "beta", "gamma"])
+
+    def test_a_lock_that_is_lost_during_a_switch_leaves_the_boot_default(self):
+        def switch(_):
+            self.locks.check.side_effect = Failure("taken over", "")
+
+        self.assertRaisesRegex(Failure, "taken over", self.switch_all, switch)
+        self.assertEqual(self.installed(), [])
+
+    def test_an_unreachable_host_does_not_cause_the_reboot_of_another(self):
+        self.locks.acquire.side_effect = [Unreachable("down", ""), None, None]
+        with mock.patch("deploy.cancel_reboot") as cancel:
+            self.assertRaises(Unreachable, deploy.take_over, self.hosts, self.locks, 1)
+        self.assertEqual([call.args[0] for call in cancel.call_args_list], self.hosts[1:])
 
     def test_a_renamed_member_must_rejoin(self):
         for host in self.hosts:

@@ -1,7 +1,9 @@
 """The facts of hosts that the rig cannot provide."""
 
 import json
+import re
 import unittest
+from pathlib import Path
 
 from facts import Survey
 
@@ -14,12 +16,17 @@ def link(name, *addresses, kind=None, **fields):
             "linkinfo": {"info_kind": kind}} | fields
 
 
-def survey(links=(), routes4=(), routes6=(), **texts):
-    empty = "rules wireless resolvers host-id boot-installer grub-state grub-entries esp state-versions users passwd"
-    sections = dict.fromkeys(empty.split(), "") | dict.fromkeys(["cpus", "disk-mib", "memory-kib", "ssh-port"], "22")
+def sections_of(links=(), routes4=(), routes6=(), **texts):
+    """Returns every section that survey.sh prints."""
+    names = re.findall(r"^section ([\w-]+)", Path(__file__).with_name("survey.sh").read_text(), re.MULTILINE)
+    sections = dict.fromkeys(names, "") | dict.fromkeys(["cpus", "disk-mib", "memory-kib", "ssh-port"], "22")
     sections |= {"links": json.dumps(links), "routes4": json.dumps(routes4), "routes6": json.dumps(routes6)}
-    found = Survey(sections | {"release": "26.05"} | {key.replace("_", "-"): text for key, text in texts.items()}, ADDRESS)
-    return found.facts(), "\n".join(found.notes)
+    return sections | {"release": "26.05"} | {key.replace("_", "-"): text for key, text in texts.items()}
+
+
+def survey(*network, **texts):
+    found = Survey(sections_of(*network, **texts), ADDRESS)
+    return found.facts(), "\n".join(found.findings.warnings + [f"gap: {gap}" for gap in found.findings.gaps])
 
 
 class Facts(unittest.TestCase):
@@ -47,9 +54,10 @@ class Facts(unittest.TestCase):
     def test_no_routing_is_dropped_in_silence(self):
         links = [link("eth0", {"local": ADDRESS})]
         self.assertIsNone(survey(links, [{"dst": "default", "nexthops": []}])[0]["links"])
+        self.assertIn("gap: its route to default", survey(links, [{"dst": "default", "nexthops": []}])[1])
         routes = [{"dst": "10.1.0.0/16", "dev": "eth0", "prefsrc": ADDRESS, "metrics": [{"mtu": 1400}]},
                   {"dst": "10.2.0.0/16", "type": "blackhole"}]
-        facts, notes = survey(links, routes, rules="9:\tfrom 10.0.0.2 lookup 7")
+        facts, notes = survey(links, routes, rules="9:\tfrom all lookup 7")
         self.assertEqual(facts["links"][0]["routes"],
                          [{"Destination": "10.1.0.0/16", "PreferredSource": ADDRESS, "MTUBytes": "1400"}])
         self.assertRegex(notes, "blackhole.*\n.*lookup 7")
@@ -69,3 +77,38 @@ class Facts(unittest.TestCase):
                               users="root ada nixbld1", passwd="root:0\nada:1000\nnixbld1:30001")
         self.assertEqual(facts["stateVersion"], "26.05")
         self.assertRegex(notes, "(?s)declares them: ada\n.*stateVersion")
+
+    def test_no_resolver_is_kept_that_the_deployment_removes(self):
+        routes = {"100.100.100.100": "vpn0", "9.9.9.9": "vpn0", ADDRESS: "lo", "10.0.0.1": "eth0"}
+        facts, notes = survey([link("eth0", {"local": ADDRESS}), link("vpn0", {"local": "100.64.0.7"}, kind="tun")],
+                              resolvers="\n".join(f"nameserver {server}" for server in [*routes, "bad"]),
+                              resolver_routes="\n".join(f"{to} {to} dev {name} uid 0" for to, name in routes.items()))
+        self.assertEqual(facts["nameservers"], ["9.9.9.9", "10.0.0.1"])
+        self.assertIn("100.100.100.100, which is behind vpn0", notes)
+
+    def test_a_second_network_or_source_routing_is_a_gap(self):
+        main = link("eth0", {"local": ADDRESS})
+        self.assertIn("gap: san", survey([main, link("san", {"local": "10.0.0.2"}, kind="vlan")])[1])
+        self.assertIn("not keep the interface san", survey([main, link("san", kind="vlan")])[1])
+        self.assertIn("gap: it routes by source", survey([main], rules="9:\tfrom 10.0.0.2 lookup 7")[1])
+
+    def test_a_bridge_may_have_containers_but_no_vlan_filter(self):
+        bridge = link("br0", {"local": ADDRESS}, kind="bridge")
+        links = [bridge, link("eth0", master="br0"), link("vb-a", kind="veth", master="br0")]
+        self.assertEqual(survey(links)[0]["links"][0]["interface"], "eth0")
+        bridge["linkinfo"]["info_data"] = {"vlan_filtering": 1}
+        self.assertIsNone(survey(links)[0]["links"])
+
+    def test_mirrored_grub_keeps_each_boot_directory(self):
+        def config(path):
+            values = dict.fromkeys(["bootPath", "efiSysMountPoint", "bootloaderId"], f'<string value="{path}" />')
+            values |= dict.fromkeys(["efiSupport", "efiInstallAsRemovable", "canTouchEfiVariables"],
+                                    '<bool value="false" />')
+            values |= {"devices": "<list />", "users": '<attrs><attr name="a"><null /></attr></attrs>'}
+            values |= dict.fromkeys(["extraEntries", "extraPrepareConfig"], '<string value="/nix/store/a" />')
+            attributes = "".join(f'<attr name="{name}">{value}</attr>' for name, value in values.items())
+            return f"<?xml version='1.0'?>\n<expr><attrs>{attributes}</attrs></expr>\n"
+
+        facts, notes = survey(boot_installer="install-grub", grub_configs=config("/boot0") + config("/boot1"))
+        self.assertEqual([boot["path"] for boot in facts["bootLoader"]["grub"]["mirroredBoots"]], ["/boot0", "/boot1"])
+        self.assertRegex(notes, "gap: .*extraEntries\ngap: .*users\ngap: .*extraPrepareConfig")

@@ -15,17 +15,17 @@ def conclude(current="own", state="running", update=None, error=None):
     status = {
         "cluster": {"quorum": True},
         "nodes": [{"name": "alpha"}],
-        "vms": [{"name": "web", "state": state}],
+        "vms": [{"name": "web", "instance": "web-0", "state": state}],
         "updates": [{"vm": "web", "state": update}] if update else [],
-        "problemDetails": [{"code": error, "subject": "web", "severity": "error"}] if error else [],
+        "problemDetails": [{"code": error, "subject": {"name": "web-0"}, "severity": "error"}] if error else [],
     }
     responses = {"status": status, "manifest": {"heads": [{"hash": "own"}, {"hash": current}]},
                  "check-manifest": {"hash": "own"}}
 
     def run(_, script):
-        return "welcome {user}@@\n" + json.dumps(responses[script.partition("blixard")[2].split()[0]])
+        return json.dumps(responses[script.partition("blixard")[2].split()[0]])
 
-    host = SimpleNamespace(name="alpha", run=run)
+    host = SimpleNamespace(name="alpha", run=run, read=run)
     with contextlib.redirect_stdout(io.StringIO()):
         report([host], errors_of(status), timeout=0)
 
@@ -34,6 +34,10 @@ class Outcomes(unittest.TestCase):
     def test_an_earlier_error_is_excused_unless_it_is_a_failed_update(self):
         conclude(error="backup-failed")
         self.assertRaisesRegex(Failure, "has failed", conclude, update="returned", error="update-rolled-back")
+
+    def test_an_instance_must_start_unless_it_crashed_before(self):
+        conclude(state="starting", error="instance-crash-loop")
+        self.assertRaisesRegex(Failure, "not healthy", conclude, state="starting", error="instance-down")
 
     def test_an_update_must_finish_unless_it_waits_for_an_operator(self):
         conclude(update="on-restart")

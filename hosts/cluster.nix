@@ -31,6 +31,7 @@ let
       modules = own.modules or [ ] ++ [
         blixard.nixosModules.default
         (import ./agent.nix { inherit site; })
+        ./generations.nix
         (file "host.nix")
         (surveyed "hardware-${name}.nix" lib.id)
         (surveyed "facts-${name}.json" (

@@ -3,11 +3,13 @@
 {
   config,
   lib,
+  options,
   site,
   ...
 }:
 let
   links = lib.defaultTo [ ] facts.links;
+  hasMain = lib.any (link: link.isMain) links;
   isForVms = link: site.bridge or false && link.isMain;
   bridgeOf = link: lib.defaultTo (if isForVms link then "br0" else null) link.bridge;
 
@@ -21,7 +23,10 @@ let
           PermanentMACAddress = link.permanentMac;
           Type = "ether";
         };
-        linkConfig.MTUBytes = toString link.mtu;
+        linkConfig = {
+          MTUBytes = toString link.mtu;
+        }
+        // lib.optionalAttrs (hasMain && !link.isMain) { RequiredForOnline = lib.mkDefault "no"; };
       };
       own = {
         inherit (link) addresses routes;
@@ -54,6 +59,28 @@ let
     lib.filter (lib.hasPrefix "bridge:") rendered.needs
   );
   missingBridges = lib.subtractLists ownBridges (lib.unique neededBridges);
+
+  inherit (site.hosts.${name}) address;
+  inherit (config) networking;
+  interfaces = lib.attrValues networking.interfaces;
+  # NixOS's own networks for DHCP on every card begin with 99.
+  networks = lib.attrValues (
+    lib.filterAttrs (key: _: !lib.hasPrefix "99-" key) config.systemd.network.networks
+  );
+  staticAddresses =
+    lib.concatMap (one: lib.catAttrs "address" (one.ipv4.addresses ++ one.ipv6.addresses)) interfaces
+    ++ lib.concatMap (
+      one: one.address ++ lib.flatten (lib.catAttrs "Address" (one.addresses ++ [ one.networkConfig ]))
+    ) networks;
+  hasOwnNetwork =
+    lib.any (one: lib.hasPrefix "${address}/" "${one}/") staticAddresses
+    || lib.any (one: one.useDHCP == true) interfaces
+    || lib.any (one: one.DHCP != null || one.networkConfig ? DHCP) networks
+    || networking.bonds // networking.vlans != { }
+    || networking.wireless.enable
+    || networking.wireless.iwd.enable
+    # NetworkManager sets this too.
+    || options.networking.useDHCP.highestPrio < (lib.mkDefault null).priority;
 in
 {
   assertions = [
@@ -62,9 +89,15 @@ in
       message = "sshKey in site.nix is not a public key. Use the contents of a file such as ~/.ssh/id_ed25519.pub.";
     }
     {
+      assertion = facts.links != null || hasOwnNetwork;
+      message = "The survey could not record the network of ${name}, and no module configures ${address}. Copy the network settings from its old configuration to a module, and list that in hosts.${name}.modules in site.nix. If the host gets its address in another way, set networking.useDHCP explicitly.";
+    }
+    {
       assertion =
-        facts.links != null && facts.bootLoader != null || site.hosts.${name}.modules or [ ] != [ ];
-      message = "The survey could not record the network or the boot loader of ${name}. Copy those settings from its old configuration to a module, and list that in hosts.${name}.modules in site.nix.";
+        facts.bootLoader != null
+        || !config.boot.loader.grub.enable
+        || config.boot.loader.grub.mirroredBoots != [ ];
+      message = "The survey could not record the boot loader of ${name}. Copy boot.loader from its old configuration to a module, and list that in hosts.${name}.modules in site.nix.";
     }
   ];
   warnings =
@@ -102,6 +135,10 @@ in
     useNetworkd = true;
     useDHCP = false;
   };
-  systemd.network = lib.mkMerge (map networkOf links);
+  systemd.network = lib.mkMerge (
+    map networkOf links
+    # Behind NAT, no link has the host's address.
+    ++ lib.optional (links != [ ] && !hasMain) { wait-online.anyInterface = lib.mkDefault true; }
+  );
   services.blixard.settings.vms.bridge = lib.mkIf (main != null) (bridgeOf main);
 }

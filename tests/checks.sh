@@ -97,6 +97,8 @@ install_programs() (
   # For the tests of volumes.
   need qemu-img=qemu-utils mke2fs=e2fsprogs xz=xz-utils zstd=zstd bzip2=bzip2 lz4=lz4 strace=strace \
     mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs
+  # For the tests of the apps.
+  need cpio=cpio
 )
 
 on_nix_files() { find . -name target -prune -o -name '*.nix' -exec "$@" {} +; }
@@ -129,6 +131,11 @@ static_checks() {
   check "rendered files match the NixOS module" "$here/render" --check
   check "unit tests of the apps" python3 -m unittest discover --start-directory apps
   check "unit tests of the rig" python3 -m unittest discover --start-directory tests/rig
+  if (need shellcheck=shellcheck); then
+    check "lint of scripts in apps" shellcheck apps/*.sh
+  else
+    skip "lint of scripts in apps" "shellcheck cannot be installed here"
+  fi
   if install_python_tools; then
     check "lint of Python" "$python_tools/ruff" check --quiet
     check "type check of Python" "$python_tools/mypy"

@@ -45,9 +45,9 @@ def hung_leader(_):
 
 
 @contextmanager
-def restarts(sync_ms):
+def restarts(sync_ms, restarted=None):
     def restart():
-        for host in (leader(), delta):
+        for host in restarted or (leader(), delta):
             host.succeed("systemctl restart --no-block blixard")
 
     with slow_syncs(hosts, sync_ms):
@@ -109,6 +109,7 @@ CONDITIONS = {
     "slow_leader": ("the leader's syncs take {} ms", slow_leader, [5000, 12_000]),
     "hung_leader": ("the leader's writes never return", hung_leader, [None]),
     "restarts": ("all syncs take {} ms, and the leader and the worker restart", restarts, [1000, 1250, 1500, 2000]),
+    "full_restarts": ("all syncs take {} ms, and all agents restart", lambda ms: restarts(ms, hosts), [500, 750, 1000]),
     "kills": ("all syncs take {} ms, and the leader's agent is killed", kills, [500, 750, 1000, 1500]),
     "distance": ("round trips take {} ms", lambda ms: long_round_trips(hosts, ms), [500, 1000, 2000, 3000]),
     "distant_kills": ("round trips take {} ms, and the leader's agent is killed", distant_kills, [250, 500, 750, 1000]),

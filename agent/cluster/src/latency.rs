@@ -72,33 +72,33 @@ impl SyncTimes {
     }
 }
 
-/// The round trips to the servers that have responded to the last request.
+/// The last round trip to each server. `None` is a failed request to a server that is running.
 #[derive(Clone, Default, Debug)]
 pub struct RoundTrips(BTreeMap<NodeName, Link>);
 
 #[derive(Clone, Copy, Debug)]
 struct Link {
-    round_trip: Duration,
+    round_trip: Option<Duration>,
     slow_since: Option<Instant>,
     is_slow: bool,
 }
 
 impl RoundTrips {
-    pub fn update(&mut self, samples: impl IntoIterator<Item = (NodeName, Duration)>, now: Instant) {
+    pub fn update(&mut self, samples: impl IntoIterator<Item = (NodeName, Option<Duration>)>, now: Instant) {
         let before = std::mem::take(&mut self.0);
         for (server, round_trip) in samples {
             let since = before.get(&server).and_then(|link| link.slow_since).unwrap_or(now);
-            let slow_since = (round_trip >= SLOW_ROUND_TRIP).then_some(since);
+            let slow_since = round_trip.is_none_or(|time| time >= SLOW_ROUND_TRIP).then_some(since);
             let is_slow = slow_since.is_some_and(|since| now - since >= SLOW_LINK_PERIOD);
             self.0.insert(server, Link { round_trip, slow_since, is_slow });
         }
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&NodeName, Duration)> {
-        self.0.iter().map(|(server, link)| (server, link.round_trip))
+        self.0.iter().filter_map(|(server, link)| Some((server, link.round_trip?)))
     }
 
-    pub fn slow(&self) -> impl Iterator<Item = (&NodeName, Duration)> {
+    pub fn slow(&self) -> impl Iterator<Item = (&NodeName, Option<Duration>)> {
         self.0.iter().filter(|(_, link)| link.is_slow).map(|(server, link)| (server, link.round_trip))
     }
 }
@@ -131,7 +131,7 @@ mod tests {
         let mut trips = RoundTrips::default();
         let slow_links = [900, 900, 1, 150, 150, 150, 1].map(|ms| {
             now += SLOW_LINK_PERIOD / 2;
-            trips.update([("beta".parse().unwrap(), Duration::from_millis(ms))], now);
+            trips.update([("beta".parse().unwrap(), Some(Duration::from_millis(ms)))], now);
             trips.slow().count()
         });
         assert_eq!(slow_links, [0, 0, 0, 0, 0, 1, 0]);

@@ -6,6 +6,7 @@
 //! deadline.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,6 +19,7 @@ use blixard_core::lease::{Grants, Liveness};
 use blixard_core::state::State;
 use blixard_core::types::{ClientId, Level, NodeId, RaftId, Term};
 use blixard_sys::boot_time;
+use raft::eraftpb::MessageType;
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -42,6 +44,7 @@ mod leaderless;
 mod leases;
 pub(crate) mod local_view;
 mod notifications;
+mod partial_partition;
 mod prefetch;
 mod proposals;
 mod reads;
@@ -204,7 +207,7 @@ struct Server {
     checkpointed_at: Option<u64>,
     /// Bytes applied since the last checkpoint.
     applied_bytes: usize,
-    /// The node is shutting down: it accepts no Raft messages or proposals, and checkpoints everything applied.
+    /// The node is shutting down: it accepts no entries or proposals, and checkpoints everything applied.
     closing: bool,
     /// A peer reported that this node is no longer a server.
     demoted: bool,
@@ -263,41 +266,51 @@ impl Server {
         self.driver.campaign_if_sole_voter();
         self.process_ready()?;
         let mut ticker = ticker::Ticker::start(self.driver.max_tick_burst());
+        while !(self.closing && self.is_checkpointed()) {
+            self.run_once(&mut ticker, inputs).await?;
+        }
+        // Closing takes several syncs, during which the leases may depend on this server's part in the quorum.
+        let mut closed = pin!(self.checkpointer.take_store().close());
         loop {
-            ticker.set_max_ticks(self.driver.max_tick_burst());
-            let (input, due) = ticker.next(inputs, self.apply_queue.has_ready(), self.ticks_to_act()).await;
-            (0..due.idle).for_each(|_| self.tick());
-            if let Some(input) = input {
-                self.handle_input(input)?;
-                for _ in 1..MAX_INPUT_BATCH {
-                    let Ok(input) = inputs.try_recv() else { break };
-                    self.handle_input(input)?;
-                }
-            }
-            (0..due.others).for_each(|_| self.tick());
-            self.record_transfer();
-            self.apply_queue.start_slice();
-            self.process_ready()?;
-            self.run_leader_tasks();
-            self.process_ready()?;
-            if !self.closing {
-                self.start_copy();
-            }
-            self.closing |= self.demoted || self.driver.may_stop();
-            if self.closing || self.driver.wants_checkpoint() {
-                self.checkpoint_if_due();
-                self.process_ready()?;
-            }
-            if self.closing && self.is_checkpointed() {
-                self.checkpointer.close().await;
-                return Ok(if self.demoted { LoopExit::Demoted } else { LoopExit::Stopped });
+            tokio::select! {
+                () = &mut closed, if self.wal_writer.is_idle() => break,
+                result = self.run_once(&mut ticker, inputs) => result?,
             }
         }
+        Ok(if self.demoted { LoopExit::Demoted } else { LoopExit::Stopped })
+    }
+
+    /// Waits for inputs or ticks, and handles them. It is safe to cancel.
+    async fn run_once(&mut self, ticker: &mut ticker::Ticker, inputs: &mut Receiver<Input>) -> Result<(), NodeError> {
+        ticker.set_max_ticks(self.driver.max_tick_burst());
+        let (input, due) = ticker.next(inputs, self.apply_queue.has_ready(), self.ticks_to_act()).await;
+        (0..due.idle).for_each(|_| self.tick());
+        if let Some(input) = input {
+            self.handle_input(input)?;
+            for _ in 1..MAX_INPUT_BATCH {
+                let Ok(input) = inputs.try_recv() else { break };
+                self.handle_input(input)?;
+            }
+        }
+        (0..due.others).for_each(|_| self.tick());
+        self.record_transfer();
+        self.apply_queue.start_slice();
+        self.process_ready()?;
+        if !self.closing {
+            self.run_leader_tasks();
+            self.process_ready()?;
+            self.start_copy();
+        }
+        self.closing |= self.demoted || self.driver.may_stop();
+        if self.closing || self.driver.wants_checkpoint() {
+            self.checkpoint_if_due();
+            self.process_ready()?;
+        }
+        Ok(())
     }
 
     fn handle_input(&mut self, input: Input) -> Result<(), NodeError> {
         match input {
-            Input::Step(_) if self.closing => {}
             Input::Propose(proposal) if self.closing => proposal.waiting.fail(AttemptError::NotLeader(None)),
             Input::Step(messages) => messages.into_iter().try_for_each(|message| self.step(message))?,
             Input::Peer(PeerEvent::Unreachable(peer)) => self.driver.report_unreachable(peer),
@@ -336,6 +349,13 @@ impl Server {
     fn step(&mut self, message: Message) -> Result<(), NodeError> {
         let from = RaftId(message.from);
         let follows = driver::is_follower_response(&message);
+        // These confirm lease renewals. Anything else could add writes, and delay the exit indefinitely.
+        if self.closing && !follows && message.msg_type() != MessageType::MsgHeartbeat {
+            return Ok(());
+        }
+        if self.declines_transfer(&message) {
+            return Ok(());
+        }
         if driver::announced_snapshot(&message).is_some() {
             return self.fetch_snapshot(message);
         }
@@ -381,7 +401,7 @@ impl Server {
 
     fn tick(&mut self) {
         self.ticks += 1;
-        // A closing follower receives no heartbeats, but must not forget the leader that renews its lease.
+        // A closing follower must not start an election.
         if !self.closing || self.is_leader() {
             self.driver.tick();
         }

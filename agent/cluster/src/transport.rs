@@ -110,8 +110,8 @@ pub trait Inbound: Send + Sync + 'static {
     fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat;
     /// Handles a member's heartbeat and renews its lease. Returns the leader. Only servers respond.
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError>;
-    /// Handles heartbeats forwarded by another server, if this node is the leader.
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError>;
+    /// Handles heartbeats forwarded by the server `via`, if this node is the leader.
+    async fn heartbeats(&self, via: NodeId, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError>;
     /// Returns the pending feature level upgrade, as far as this node knows.
     fn pending_upgrade(&self) -> Option<PendingUpgrade>;
     /// Returns the lagging servers (those that the leader has not heard from recently), as far as this node knows.

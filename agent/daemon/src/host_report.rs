@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
-use blixard_core::types::NodeName;
+use blixard_core::types::{NodeId, NodeName};
 use blixard_host::systemd::Units;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::rpc::Rpc;
-use futures_util::future::{join_all, select_all};
+use futures_util::future::select_all;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -32,7 +32,9 @@ use clock::{ClockCheck, Offset};
 
 /// The interval at which an unchanged report is repeated.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the next report waits for the responses to this one. Later responses count with the next report's.
+const RESPONSE_WAIT: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A report is incomplete for this long after the agent's start, because probes, fetches and health checks take time to
 /// find a problem again.
 const WARM_UP: Duration = Duration::from_secs(60);
@@ -68,6 +70,7 @@ async fn run(handle: Handle, config: Config, api: Service, mut sources: Sources)
     let mut suspension = api.suspension().subscribe();
     let mut clock = ClockCheck::default();
     let mut sent = proto::VolumeReport::default();
+    let mut calls = JoinSet::new();
     let mut refresh_at = Instant::now();
     let mut woken = sources.volumes.changed().await;
     while woken.is_ok() {
@@ -87,7 +90,10 @@ async fn run(handle: Handle, config: Config, api: Service, mut sources: Sources)
         limit_problems(&mut report);
         if report != sent || Instant::now() >= refresh_at {
             api.store_own_report(host, report.clone());
-            let responses = send(&handle, &report).await;
+            for server in handle.servers() {
+                calls.spawn(send(handle.clone(), server, report.clone()));
+            }
+            let responses = collect_responses(&mut calls).await;
             clock.update(&responses.iter().filter_map(|response| response.offset).collect::<Vec<_>>());
             let round_trips = responses.into_iter().map(|response| (response.server, response.round_trip));
             handle.latency().send_modify(|latency| latency.round_trips.update(round_trips, Instant::now()));
@@ -121,28 +127,44 @@ fn limit_problems(report: &mut proto::VolumeReport) {
 /// What a server's response to a report shows about its link and its clock.
 struct Response {
     server: NodeName,
-    round_trip: Duration,
+    /// `None` if the call has failed although the leader reaches the server.
+    round_trip: Option<Duration>,
     offset: Option<Offset>,
 }
 
-/// Sends a report to the other servers. Those that do not respond get the next report.
-async fn send(handle: &Handle, report: &proto::VolumeReport) -> Vec<Response> {
-    let calls = handle.servers().into_iter().map(async |server| {
-        let sent_at = now().0;
-        let started = Instant::now();
-        match call_server(handle, server, Rpc::ReportVolumeStatus, report, SEND_TIMEOUT).await {
-            Ok(proto::ReportVolumeStatusReply { received_at }) => Some(Response {
-                round_trip: started.elapsed(),
-                offset: received_at.map(|received_at| Offset::new(sent_at, received_at, now().0)),
-                server: handle.read(|state, _| Some(state.nodes().get(&server)?.name.clone())).ok()??,
-            }),
-            Err(error) => {
-                tracing::debug!(%error, "cannot send this host's report to a server");
-                None
-            }
+/// Sends a report to a server. If that fails, the server gets the next report.
+async fn send(handle: Handle, server: NodeId, report: proto::VolumeReport) -> Option<Response> {
+    let sent_at = now().0;
+    let started = Instant::now();
+    let reply = call_server(&handle, server, Rpc::ReportVolumeStatus, &report, SEND_TIMEOUT).await;
+    let round_trip = started.elapsed();
+    let name = handle.read(|state, _| Some(state.nodes().get(&server)?.name.clone())).ok()??;
+    match reply {
+        Ok(proto::ReportVolumeStatusReply { received_at }) => {
+            let offset = received_at.map(|received_at| Offset::new(sent_at, received_at, now().0));
+            Some(Response { server: name, round_trip: Some(round_trip), offset })
         }
-    });
-    join_all(calls).await.into_iter().flatten().collect()
+        Err(error) => {
+            tracing::debug!(%error, "cannot send this host's report to a server");
+            is_following(&handle, server).then_some(Response { server: name, round_trip: None, offset: None })
+        }
+    }
+}
+
+/// Returns whether `server` is known to follow the leader. Only a server that has a leader itself knows that.
+fn is_following(handle: &Handle, server: NodeId) -> bool {
+    let is_alive = handle.read(|state, own| own.raft.is_some() && own.leader.is_some() && state.is_alive(server));
+    is_alive.unwrap_or(false) && !handle.lagging().contains(&server)
+}
+
+/// Returns the last response of each server within [`RESPONSE_WAIT`]. The other calls continue.
+async fn collect_responses(calls: &mut JoinSet<Option<Response>>) -> Vec<Response> {
+    let deadline = tokio::time::Instant::now() + RESPONSE_WAIT;
+    let mut responses = BTreeMap::new();
+    while let Ok(Some(call)) = tokio::time::timeout_at(deadline, calls.join_next()).await {
+        responses.extend(call.ok().flatten().map(|response| (response.server.clone(), response)));
+    }
+    responses.into_values().collect()
 }
 
 #[cfg(test)]
@@ -150,6 +172,17 @@ mod tests {
     use blixard_proto::problem::{ProblemCode, Subject};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_late_response_delays_no_report_and_counts_with_the_next() {
+        let response = || Response { server: "beta".parse().unwrap(), round_trip: Some(RESPONSE_WAIT), offset: None };
+        let (respond, responded) = tokio::sync::oneshot::channel();
+        let mut calls = JoinSet::new();
+        calls.spawn(async move { responded.await.ok().map(|()| response()) });
+        assert_eq!(collect_responses(&mut calls).await.len(), 0);
+        respond.send(()).unwrap();
+        assert_eq!(collect_responses(&mut calls).await.len(), 1);
+    }
 
     #[test]
     fn a_flood_of_one_problem_hides_no_other_and_resolves_nothing() {

@@ -156,7 +156,8 @@ impl Server {
         }
     }
 
-    fn send(&mut self, messages: Vec<Message>) {
+    fn send(&mut self, mut messages: Vec<Message>) {
+        self.add_transfer_condition(&mut messages);
         self.offer_snapshots(&messages);
         self.handle.transport.send(messages);
     }

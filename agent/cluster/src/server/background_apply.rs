@@ -251,7 +251,7 @@ mod tests {
             |epoch| Heartbeat { node: NodeId(1), epoch: Some(NodeEpoch(epoch)), agent: AgentInfo::default() };
         let renewals = async {
             for _ in 0..10 {
-                let batch = || handle.handle_heartbeats(vec![heartbeat(1), heartbeat(2)]);
+                let batch = || handle.handle_heartbeats(handle.node(), vec![heartbeat(1), heartbeat(2)]);
                 while !matches!(batch().await.as_deref(), Ok([None, Some(_)])) {}
             }
         };

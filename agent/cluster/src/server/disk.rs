@@ -237,9 +237,9 @@ impl Checkpointer {
         self.store.as_mut()
     }
 
-    /// Closes the store, which must be idle.
-    pub(super) async fn close(&mut self) {
-        self.store.take().expect("no checkpoint is in progress").close().await;
+    /// Takes the store, which must be idle. No checkpoint begins afterwards.
+    pub(super) fn take_store(&mut self) -> Store {
+        self.store.take().expect("no checkpoint is in progress")
     }
 
     /// Discards the rows that a snapshot replaces.

@@ -21,6 +21,10 @@ impl Followers {
     pub fn heard(&mut self, server: RaftId, now: u64) {
         self.heard.insert(server, now);
     }
+
+    pub fn silence_ticks(&self, server: RaftId, now: u64) -> u64 {
+        self.heard.get(&server).map_or(0, |heard| now - heard)
+    }
 }
 
 impl Server {

@@ -145,7 +145,7 @@ impl Handle {
         heartbeats: Vec<Heartbeat>,
     ) -> Result<(NodeId, Denials), LeaseError> {
         if self.is_leader() {
-            return Ok((self.node(), self.handle_heartbeats(heartbeats).await?));
+            return Ok((self.node(), self.handle_heartbeats(self.node(), heartbeats).await?));
         }
         let to = leader.filter(|leader| *leader != self.node()).ok_or(LeaseError::NoLeader)?;
         let raft = self.directory.borrow().get(to).and_then(|member| member.raft);
@@ -198,10 +198,9 @@ mod tests {
         );
         assert_eq!((one, other), (denied("7 at 2"), denied("8 at 3")));
 
-        let heartbeat_count = || leader.recorder.heartbeats.load(Ordering::Relaxed);
-        let before = heartbeat_count();
+        let has_arrived = || leader.recorder.unanswered_batches.load(Ordering::Relaxed) > 0;
         let (unanswered, ()) = tokio::join!(handle.forward_heartbeat(renewal(7, UNANSWERED)), async {
-            wait_for("a request to the leader", || (), || heartbeat_count() > before).await;
+            wait_for("a request to the leader", || (), has_arrived).await;
             notifications.leader.send_replace(None);
             let overlapping = handle.forward_heartbeat(renewal(8, NodeEpoch(3))).await;
             assert_eq!(overlapping, denied("8 at 3"), "the last known leader gets the next batch");

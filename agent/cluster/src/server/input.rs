@@ -9,7 +9,7 @@ use blixard_core::types::{NodeId, RaftId};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
-use super::reads::Heartbeats;
+use super::reads::HeartbeatBatch;
 use super::{background_apply, disk, snapshot};
 use crate::store::CheckpointReader;
 use crate::transport::{Member, PeerEvent};
@@ -25,7 +25,7 @@ pub(crate) enum Input {
     Propose(Box<Proposal>),
     Barrier(Waiter<()>),
     /// Heartbeats and lease renewals from other nodes.
-    Heartbeats(Heartbeats),
+    Heartbeats(HeartbeatBatch),
     /// Requests a checkpoint of everything applied so far.
     Checkpoint(oneshot::Sender<Arc<CheckpointReader>>),
     /// Liveness probe of the event loop.

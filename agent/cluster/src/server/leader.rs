@@ -13,6 +13,7 @@ use blixard_core::{membership, state};
 use blixard_sys::boot_time;
 use tokio::sync::oneshot;
 
+use super::partial_partition::SuccessorProbe;
 use super::{Server, TICK, UNREACHABLE_TICKS, Waiter, now};
 
 /// Interval at which the leader checks for unreachable nodes. The check takes longer with more nodes.
@@ -41,6 +42,7 @@ pub(super) struct LeaderState {
     pub in_flight: InFlight,
     /// The leadership transfer in progress, or the one that has ended this term.
     pub transfer: Option<Transfer>,
+    pub probe: Option<SuccessorProbe>,
     /// Decisions that are not applied yet. Later decisions must see their effects.
     pending_decisions: Vec<oneshot::Receiver<Result<CommandResponse, super::AttemptError>>>,
     /// Tick of the next check for unreachable nodes.
@@ -64,6 +66,7 @@ impl LeaderState {
             clock: ClockMonitor::default(),
             in_flight: InFlight::default(),
             transfer: None,
+            probe: None,
             pending_decisions: Vec::new(),
             next_liveness_tick: 0,
             next_membership_tick: 0,
@@ -82,7 +85,7 @@ impl Server {
         self.lead
             .pending_decisions
             .retain_mut(|decision| matches!(decision.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
-        if !self.lead.pending_decisions.is_empty() {
+        if !self.lead.pending_decisions.is_empty() || self.transfer_after_probe() {
             return;
         }
         if self.view.read().state.cluster().is_none() {
@@ -253,8 +256,8 @@ impl Server {
     pub(super) fn must_delay(&self, command: &Command) -> bool {
         let stops_instance =
             matches!(command, Command::Move { .. } | Command::MoveVolumes { .. } | Command::Restart { .. });
-        // A new leader may not know yet which node epoch the command would end, or which replicas are stopping.
-        let needs_state = stops_instance || command.ends_epoch();
+        // A new leader may not know yet a node's epoch or addresses, or which replicas are stopping.
+        let needs_state = stops_instance || command.ends_epoch() || matches!(command, Command::ReturnNode { .. });
         (needs_state && !self.may_decide()) || (stops_instance && self.lead.in_flight.delays(command))
     }
 

@@ -1,10 +1,14 @@
 //! Lease renewal on every node, and lease expiry on the leader.
 
+use std::pin::pin;
+
+use blixard_core::lease::renewal::RESPONSE_WAIT;
 use blixard_core::types::{LeaseTerms, NodeEpoch, NodeId};
 use blixard_sys::boot_time;
+use futures_util::future::select;
 use tokio::time::Instant;
 
-use super::reads::Heartbeats;
+use super::reads::HeartbeatBatch;
 use super::{AttemptError, Handle, Input, Server, UNREACHABLE_TICKS, Waiter};
 use crate::transport::{Denials, Heartbeat, LeaseError};
 
@@ -69,17 +73,28 @@ impl RenewalHistory {
 
 impl Handle {
     /// Renews this node's lease with the leader. The lease period counts from before this call. Calls may overlap, and
-    /// on a worker they then use different servers.
+    /// they then use different servers. They also work after the event loop has exited.
     ///
     /// # Errors
     /// Fails within about the renewal timeout.
     pub async fn renew_lease(&self, epoch: NodeEpoch, terms: LeaseTerms) -> Result<(), LeaseError> {
-        if self.serving.is_some() {
-            return self
-                .forward_heartbeat(Heartbeat { node: self.node(), epoch: Some(epoch), agent: self.agent() })
-                .await
-                .map(drop);
-        }
+        let through_peer = pin!(self.renew_through_peer(epoch, terms));
+        let heartbeat = Heartbeat { node: self.node(), epoch: Some(epoch), agent: self.agent() };
+        // On a worker, this fails at once. A server needs a peer only if it is cut off from the leader.
+        let mut direct = pin!(self.forward_heartbeat(heartbeat));
+        let is_decided = |renewed: &Result<NodeId, LeaseError>| matches!(renewed, Ok(_) | Err(LeaseError::Denied(_)));
+        let renewed = match tokio::time::timeout(RESPONSE_WAIT, &mut direct).await {
+            Ok(renewed) if is_decided(&renewed) => renewed,
+            Ok(_) => through_peer.await,
+            Err(_) => {
+                let (first, second) = select(direct, through_peer).await.factor_first();
+                if is_decided(&first) { first } else { second.await }
+            }
+        };
+        renewed.map(drop)
+    }
+
+    async fn renew_through_peer(&self, epoch: NodeEpoch, terms: LeaseTerms) -> Result<NodeId, LeaseError> {
         let followed = *self.followed.borrow();
         let mut servers = self.servers();
         // Different nodes start with different servers.
@@ -95,7 +110,7 @@ impl Handle {
         let server = server.ok_or(LeaseError::NoLeader)?;
         let renewed = self.transport.renew_lease(server, epoch, self.agent(), terms.renewal_timeout()).await;
         self.renewals.send_modify(|history| history.record(server, &renewed));
-        renewed.map(drop)
+        renewed
     }
 
     /// Returns the cluster's lease terms, on a server.
@@ -103,13 +118,14 @@ impl Handle {
         self.view.read().state.settings().lease
     }
 
-    /// On the leader, handles heartbeats that nodes sent to this server or to another.
+    /// On the leader, handles heartbeats that nodes sent to the server `via`, which may be this one.
     ///
     /// # Errors
     /// `NoLeader` if this node is not the leader, or no quorum confirms its leadership within the renewal timeout.
-    pub async fn handle_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
+    pub async fn handle_heartbeats(&self, via: NodeId, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
         let deadline = (Instant::now() + self.lease_terms().renewal_timeout()).into_std();
-        let input = |answer| Input::Heartbeats(Heartbeats { heartbeats, waiting: Waiter { deadline, answer } });
+        let input =
+            |answer| Input::Heartbeats(HeartbeatBatch { via, heartbeats, waiting: Waiter { deadline, answer } });
         match self.request(input).await {
             Ok(Ok(denials)) => Ok(denials),
             _ => Err(LeaseError::NoLeader),
@@ -142,10 +158,11 @@ impl Server {
     /// It does not wait for unapplied entries, which a slow disk or a large manifest can delay for longer than a lease.
     /// This leader has appended all of them, and has marked each node that they fence, so no renewal overtakes such a
     /// decision. A node that has already seen its new epoch is denied and retries.
-    pub(super) fn grant_leases(&mut self, Heartbeats { heartbeats, waiting }: Heartbeats) {
+    pub(super) fn grant_leases(&mut self, HeartbeatBatch { via, heartbeats, waiting }: HeartbeatBatch) {
         if !self.may_decide() {
             return waiting.fail(AttemptError::NotLeader(self.driver.soft_state().leader));
         }
+        self.detect_partial_partition(via, &heartbeats);
         let view = self.view.read();
         let now = boot_time::now();
         let denial = |Heartbeat { node, epoch, agent }| {

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use blixard_core::driver::{ReadId, ReadRounds};
+use blixard_core::types::NodeId;
 
 use super::{AttemptError, Waiter};
 use crate::transport::{Denials, Heartbeat};
@@ -21,11 +22,13 @@ const HEARTBEAT_BATCH_TICKS: u64 = 2;
 enum Read {
     /// A caller waiting until this node has applied everything that was committed at the time of the call.
     Barrier(Waiter<()>),
-    Heartbeats(Heartbeats),
+    Heartbeats(HeartbeatBatch),
 }
 
 /// Heartbeats of nodes, some with lease renewals. Only a leader confirmed by a quorum after their arrival may renew.
-pub(crate) struct Heartbeats {
+pub(crate) struct HeartbeatBatch {
+    /// The server that has received them.
+    pub via: NodeId,
     pub heartbeats: Vec<Heartbeat>,
     pub waiting: Waiter<Denials>,
 }
@@ -61,7 +64,7 @@ impl Reads {
         self.rounds.push(Read::Barrier(waiting));
     }
 
-    pub fn heartbeats(&mut self, heartbeats: Heartbeats) {
+    pub fn heartbeats(&mut self, heartbeats: HeartbeatBatch) {
         self.heartbeats.push(Read::Heartbeats(heartbeats));
     }
 
@@ -82,7 +85,7 @@ impl Reads {
     }
 
     /// Records that a quorum has confirmed `round` at `index`, and returns the heartbeats that this confirms.
-    pub fn confirm(&mut self, round: ReadId, index: u64) -> Vec<Heartbeats> {
+    pub fn confirm(&mut self, round: ReadId, index: u64) -> Vec<HeartbeatBatch> {
         let mut confirmed = Vec::new();
         for read in self.rounds.confirm(round) {
             match read {
@@ -138,7 +141,11 @@ mod tests {
         let (answer, of_barrier) = oneshot::channel();
         reads.barrier(Waiter { deadline, answer });
         let (answer, of_heartbeats) = oneshot::channel();
-        reads.heartbeats(Heartbeats { heartbeats: Vec::new(), waiting: Waiter { deadline, answer } });
+        reads.heartbeats(HeartbeatBatch {
+            via: NodeId(1),
+            heartbeats: Vec::new(),
+            waiting: Waiter { deadline, answer },
+        });
         reads.tick(HEARTBEAT_BATCH_TICKS);
         reads.start_round(HEARTBEAT_BATCH_TICKS, || Ok::<_, ()>(ReadId(1)));
         (reads, of_barrier, of_heartbeats)

@@ -199,7 +199,7 @@ impl PeerService {
             agent: agent_info::decode(agent),
         };
         let heartbeats = request.into_inner().heartbeats.into_iter().map(decode).collect();
-        let reply = match self.shared.inbound.heartbeats(heartbeats).await {
+        let reply = match self.shared.inbound.heartbeats(peer, heartbeats).await {
             Ok(denials) => HeartbeatsReply {
                 not_leader: None,
                 denials: denials.into_iter().map(Option::unwrap_or_default).collect(),

@@ -141,14 +141,16 @@ impl Grants {
         decisions
     }
 
-    /// Returns why `command` must be rejected, if it would end the epoch of a node that may still act. If the result is
-    /// `None`, the caller must propose the command immediately, because the node gets no further renewals.
+    /// Returns why `command` must be rejected, if it would end the epoch or the absence of a node that may still act on
+    /// it. If the result is `None`, the caller must propose the command immediately, because an ending epoch gets no
+    /// further renewals.
     ///
     /// The caller must have applied an entry of its own term; otherwise it may not know the current epoch.
     pub fn rejection_reason(&mut self, state: &State, command: &Command, now: BootTime) -> Option<String> {
         let (node, presented) = match *command {
             Command::Arm { node, expected, nonce, machine } => (node, Some((expected, nonce, machine))),
             Command::ConfirmDead { node, .. } | Command::RemoveNode { node, dead: true, .. } => (node, None),
+            Command::ReturnNode { node } => return stray_address(state, node),
             _ => return None,
         };
         let member = state.nodes().get(&node)?;
@@ -178,6 +180,13 @@ impl Grants {
         self.by_node.insert(node, Grant { epoch, at, marked: true });
         None
     }
+}
+
+/// Names a floating address that a rejoined node has from the previous cluster epoch. Nothing records that holder, so
+/// the address would be assigned again if the node returned and then became unreachable.
+fn stray_address(state: &State, node: NodeId) -> Option<String> {
+    let address = state.service_report(node).filter(|_| state.absent().contains_key(&node))?.held.first()?;
+    Some(format!("{} has yet to release the floating address {address}", state.name_of(node)))
 }
 
 /// Returns how long after its last grant a node that armed with `terms` can neither run automatic instances nor deliver

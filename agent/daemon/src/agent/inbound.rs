@@ -186,9 +186,9 @@ impl Inbound for InboundHandler {
         handle.forward_heartbeat(heartbeat).await
     }
 
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
+    async fn heartbeats(&self, via: NodeId, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
         let (handle, _) = self.node.get().ok_or(LeaseError::NoLeader)?;
-        handle.handle_heartbeats(heartbeats).await
+        handle.handle_heartbeats(via, heartbeats).await
     }
 
     fn pending_upgrade(&self) -> Option<PendingUpgrade> {

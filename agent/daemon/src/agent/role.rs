@@ -87,13 +87,10 @@ where
 
     /// Runs this host in successive roles until the agent is stopped or fails.
     pub async fn run(&mut self, mut data: Data, control: &mut mpsc::Receiver<Control>) -> Result<(), AgentError> {
-        let dir = data.dir.clone();
-        loop {
-            let Some(enrollment) = Box::pin(self.run_role(data, control)).await? else { return Ok(()) };
-            self.stage.send_replace(Stage::ChangingRole);
-            tracing::info!(node = %enrollment.identity.node, raft = ?enrollment.raft, "this host's role has changed");
-            data = Data::reset(dir.clone(), &enrollment.encode(&self.config)).await?;
+        while let Some(next) = Box::pin(self.run_role(data, control)).await? {
+            data = next;
         }
+        Ok(())
     }
 
     /// Stops all VMs and tasks after this host was removed from the cluster, because they may be running elsewhere.
@@ -116,12 +113,12 @@ where
         }
     }
 
-    /// Runs this host in its current role. Returns the enrollment for the next role, or `None` on shutdown.
+    /// Runs this host in its current role. Returns the data for the next role, or `None` on shutdown.
     async fn run_role(
         &mut self,
         mut data: Data,
         control: &mut mpsc::Receiver<Control>,
-    ) -> Result<Option<Enrollment>, AgentError> {
+    ) -> Result<Option<Data>, AgentError> {
         let Self { config, options, secrets, .. } = &*self;
         let (directory, directories) = watch::channel(Arc::default());
         let stored = data.enrollment.as_deref().and_then(Enrollment::stored_cluster);
@@ -142,6 +139,8 @@ where
         let on_wait = |reason| _ = self.stage.send_replace(Stage::Waiting(reason));
         let stored = data.enrollment.take();
         let enrollment = tokio::select! {
+            // A member that must stop already does so in order, renewing its lease while it closes its store.
+            biased;
             enrollment = Enrollment::load_or_enroll(config, secrets.as_ref(), &mut data.store, stored, options.max_level, on_wait) => {
                 enrollment.map_err(AgentError::Enrollment)?
             }
@@ -184,13 +183,28 @@ where
         let relay_file = RunDir::new(&self.config.node.run_dir).relay_identity();
         let renewer = Renewer { dir, relay_file, clock, handle: handle.clone(), inbound, transport: transport.clone() };
         renewing.spawn(renewer.run(identity));
-        let role_state = RoleState { handle, ended, enrollment, store, directories };
+        let mut lease_tasks = JoinSet::new();
+        let lease = self.start_lease_renewal(&handle, &mut lease_tasks).await;
+        let role_state = RoleState { handle, ended, enrollment, store, directories, lease };
         let result = self.supervise(role_state, control).await;
         self.watchdog.send_replace(None);
         // The next role's renewer writes the same file.
         renewing.shutdown().await;
+        // The change takes dozens of syncs, so the lease is renewed until it is complete.
+        let next = match result {
+            Ok(Some(enrollment)) => self.change_role(&enrollment).await.map(Some),
+            stopped => stopped.map(|_| None),
+        };
+        lease_tasks.shutdown().await;
         transport.shutdown().await;
-        result
+        next
+    }
+
+    /// Replaces the on-disk data with that of the role in `enrollment`.
+    async fn change_role(&mut self, enrollment: &Enrollment) -> Result<Data, AgentError> {
+        self.stage.send_replace(Stage::ChangingRole);
+        tracing::info!(node = %enrollment.identity.node, raft = ?enrollment.raft, "this host's role has changed");
+        Data::reset(self.config.raft_dir(), &enrollment.encode(&self.config)).await
     }
 
     /// Builds the parts of a server's event loop from the on-disk data.
@@ -233,7 +247,7 @@ where
         role_state: RoleState,
         control: &mut mpsc::Receiver<Control>,
     ) -> Result<Option<Enrollment>, AgentError> {
-        let RoleState { handle, mut ended, mut enrollment, mut store, mut directories } = role_state;
+        let RoleState { handle, mut ended, mut enrollment, mut store, mut directories, lease } = role_state;
         if store.is_some() {
             self.stage.send_replace(Stage::Worker(handle.clone()));
         }
@@ -241,7 +255,6 @@ where
         let mut offering = JoinSet::new();
         let config = self.config.clone();
         let connect = &self.connect;
-        let lease = self.start_lease_renewal(&handle, &mut tasks).await;
         tasks.spawn(Arc::clone(&self.notifier).run(handle.clone(), self.api.clone()));
         let founded = handle.wait_for_cluster();
         let connected = connect_units(self.units.clone(), connect, &config, &self.api);
@@ -356,4 +369,5 @@ struct RoleState {
     /// A worker's store, which holds its enrollment. On a server, the event loop owns the store.
     store: Option<Store>,
     directories: watch::Receiver<Arc<Directory>>,
+    lease: LeaseLink,
 }

@@ -1,6 +1,6 @@
 //! The notices for a slow disk under this host's Raft log, and for slow links to the servers.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use blixard_cluster::latency::{RoundTrips, SlowSync, SyncTimes};
 use blixard_core::types::NodeName;
@@ -21,14 +21,17 @@ pub fn slow_disk(host: &NodeName, syncs: &SyncTimes) -> Option<Problem> {
 }
 
 pub fn slow_links(host: &NodeName, round_trips: &RoundTrips) -> Option<Problem> {
-    let links: Vec<_> =
-        round_trips.slow().map(|(server, time)| format!("{} ms to {server}", time.as_millis())).collect();
+    let describe = |(server, time): (_, Option<Duration>)| match time {
+        Some(time) => format!("to {server} takes {} ms", time.as_millis()),
+        None => format!("to {server} fails"),
+    };
+    let links: Vec<_> = round_trips.slow().map(describe).collect();
     (!links.is_empty()).then(|| {
         Problem::new(
             ProblemCode::LinkSlow,
             Subject::Host(host.as_str()),
-            format!("slow link: a round trip from {host} takes {}", links.join(", ")),
-            "compare with `ping`, and look for a saturated link or an overloaded host with `blixard top`",
+            format!("slow link: a round trip from {host} {}", links.join(", ")),
+            "compare with `ping`, and look for a firewall, a saturated link or an overloaded host (`blixard top`)",
         )
     })
 }

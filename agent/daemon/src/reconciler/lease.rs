@@ -140,9 +140,8 @@ impl LeaseRenewer {
             return Err(StepError::Unable(unable));
         }
         let own = self.handle.node();
-        let lease = self.handle.read(|state, _| state.nodes().get(&own).map(|node| node.lease));
-        let lease = lease.map_err(|_| StepError::Stopped)?;
-        // The epoch is unknown until this node has its own record. An armed fence stays armed.
+        let lease = self.handle.read(|state, _| state.nodes().get(&own).map(|node| node.lease)).ok().flatten();
+        // The epoch is unknown until this node has its own record, and while its role changes. An armed fence stays armed.
         if lease.is_none() && !matches!(status.stage, Stage::Armed { .. } | Stage::Suspended { .. }) {
             return Ok(RETRY_DELAY);
         }
@@ -205,7 +204,7 @@ impl LeaseRenewer {
 
     /// Lets the fence suspend, once no agent of an earlier release can take this one's place.
     async fn limit_suspension(&mut self, epoch: NodeEpoch) -> Result<(), StepError> {
-        let cluster = self.handle.read(|state, _| state.level()).map_err(|_| StepError::Stopped)?;
+        let cluster = self.handle.read(|state, _| state.level()).ok().flatten();
         let HeldLease { fence, policy, .. } = *self.held.borrow();
         let request = FenceRequest::LimitSuspension { epoch, seconds: policy.limit_seconds() };
         if cluster.min(Some(fence)) >= Some(SUSPENSION_SINCE) && self.sent_limit.as_ref() != Some(&request) {
@@ -281,8 +280,6 @@ pub(crate) enum StepError {
     Arm(String),
     #[error("cannot renew this host's lease: {0}")]
     Renew(String),
-    #[error("the agent is exiting")]
-    Stopped,
 }
 
 pub(crate) async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {

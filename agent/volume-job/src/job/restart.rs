@@ -42,15 +42,24 @@ impl Job {
             record.staged_inode = inode(staged.path()).unwrap_or_default();
             record.staged_id = staged.id();
         })?;
-        // From here on, a cleanup completes the job instead of undoing it.
-        self.progress.begin(Step::Restarting, 0);
-        self.recorder.publish_progress()?;
         let marker = self.run_dir.volume_replacement(&self.instance);
         run_dir::write(&marker, &runner).map_err(JobError::Record)?;
-        let replaced = self.request_restart(runner).and_then(|()| self.wait_for_replacement(runner.is_none()));
+        let replaced = self.restart_with_marker(runner);
         run_dir::remove(&marker).map_err(JobError::Record)?;
         // A request whose outcome was unknown may have succeeded.
         replaced.or_else(|error| if self.is_replaced() { Ok(()) } else { Err(error) })
+    }
+
+    fn restart_with_marker(&self, runner: Option<&StorePath>) -> Result<(), JobError> {
+        if runner.is_some() {
+            // The marker must exist by now: another replica's job may roll the VM back once it sees this one waiting.
+            self.wait_for_peers()?;
+        }
+        // From here on, a cleanup completes the job instead of undoing it.
+        self.progress.begin(Step::Restarting, 0);
+        self.recorder.publish_progress()?;
+        self.request_restart(runner)?;
+        self.wait_for_replacement(runner.is_none())
     }
 
     /// Rolls the VM back if there is a `runner` to return to. Otherwise restarts the instance once the disruption budget

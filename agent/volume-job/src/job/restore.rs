@@ -147,7 +147,6 @@ impl Job {
             return Ok(Outcome { message, ..Outcome::default() });
         };
         let mut staged = self.stage(&target, snapshot, Role::Own)?;
-        self.wait_for_peers()?;
         self.replace_at_restart(&staged, Some(&runner))?;
         staged.warnings.extend(self.start(StartAt::ItsHost)?);
         let message =
@@ -254,7 +253,7 @@ impl Job {
     }
 
     /// Waits until the jobs of all other replicas are ready too, so that either all are rolled back or none.
-    fn wait_for_peers(&self) -> Result<(), JobError> {
+    pub(super) fn wait_for_peers(&self) -> Result<(), JobError> {
         self.progress.begin(Step::Waiting, 0);
         for peer in &self.spec.peers {
             let mut last_seen = Instant::now();

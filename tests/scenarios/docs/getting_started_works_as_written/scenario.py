@@ -13,7 +13,7 @@ import tunnels
 from image import put
 from install import TESTS
 
-# Its deployments make hundreds of SSH logins.
+# It runs more than a dozen deployments.
 time_limit(480)
 HERE = TESTS / "scenarios/docs/getting_started_works_as_written"
 TEMPLATE = TESTS.parent / "hosts"
@@ -30,6 +30,8 @@ NIXOS = {
     "etc/nixos/configuration.nix": '{ system.stateVersion = "25.11"; }\n',
     "boot/grub/state": "grub\n2.12\nno\n/dev/sda\n/boot\n{}\n",
     "etc/tmpfiles.d/nixos.conf": "f /run/current-system/bin/switch-to-configuration - - - - install-grub.sh\n",
+    "etc/fstab": "/dev/disk/by-label/nixos / ext4 x-initrd.mount 0 1\n",
+    "etc/tmpfiles.d/booted.conf": "d /run/booted-system\n",
     "etc/resolv.conf": "nameserver 192.168.1.254\n",
     "srv/new/bin/switch-to-configuration": """#!/bin/sh -e
 [ $1 = test ] || exit 0
@@ -43,6 +45,11 @@ systemctl start sockets.target multi-user.target
 SSH_SERVER = """[Service]
 ExecStartPre=-/usr/sbin/ip -batch /etc/unbridge
 ExecStart=/usr/sbin/dropbear -F -R -s
+"""
+EMERGENCY_SHELL = """[Unit]
+DefaultDependencies=no
+[Service]
+ExecStart=/usr/bin/tail -f /dev/null
 """
 
 hosts = [alpha, beta, gamma]
@@ -95,10 +102,11 @@ def prepare_systems():
     path = "/srv/files/etc/blixard/manifest.json"
     wanted = json.loads(alpha.succeed(f"cat {path}"))
     wanted["vms"]["web"] = tunnels.attached(hosts, "web", wanted["vms"]["web"])
+    for host in hosts:
+        host.succeed(f"echo {shlex.quote(json.dumps(wanted))} > {path}; install -D -t /srv/new/etc/blixard {path}")
     system = alpha.succeed("nix-store --add /srv/new").strip()
     (scratch / "built").mkdir()
     for host in hosts:
-        host.succeed(f"echo {shlex.quote(json.dumps(wanted))} > {path}")
         (scratch / "built" / host.name).symlink_to(system)
 
 
@@ -106,6 +114,10 @@ def failure_of(commands):
     code, said = run(commands)
     assert code == 1 and "Traceback" not in said, said
     return said
+
+
+def logins(host):
+    return host.succeed("journalctl --sync; journalctl -t dropbear").count("auth succeeded")
 
 
 def secrets():
@@ -139,8 +151,11 @@ def follow(prose):
     if "Power the host on again" in prose:
         wait_for("the failover", lambda: row(status(hosts[lost.number % 3])["vms"], "instance", "web-0"),
                  lambda vm: vm.get("state") == "running" and vm["node"] != lost.name)
+        survivor = hosts[lost.number % 3]
+        earlier = logins(survivor)
         code, said = run(f"nix run .#deploy -- --skip {lost.name}")
-        assert code == 0, said
+        assert code == 0 and said.index("plan for the cluster") < said.index("switching"), said
+        assert logins(survivor) - earlier == 3
         lost.start()
         lost.wait_for_open_port(22)
         lost = None
@@ -197,6 +212,21 @@ with subtest("the survey has found the facts that the flake's checks use, and ke
     assert "beta: wrote hardware-beta.nix" in run("nix run .#survey")[1]
     assert (computer / "facts-beta.json").read_text() == "edited"
 
+with subtest("a critical loss on the last host keeps all from changing, and a dry run only shows the plan"):
+    gamma.succeed("echo net.ifnames=0 > /run/booted-system/kernel-params")
+    alpha.succeed(f"rm {PROFILE}")
+    said = failure_of("nix run .#deploy -- --boot --accept-loss beta")
+    assert "critical: lacks the kernel parameter net.ifnames=0" in said and "--accept-loss gamma" in said, said
+    code, said = run("nix run .#deploy -- --dry-run --accept-loss gamma")
+    assert code == 0 and "plan for the cluster" in said and "cannot plan" not in said and "switching" not in said, said
+    alpha.fail(f"test -L {PROFILE}")
+    gamma.succeed("test ! -e /run/blixard-deploy.accepted", "rm /run/booted-system/kernel-params")
+
+with subtest("another workstation's lock excludes a deployment"):
+    alpha.succeed("echo other 9999999999 laptop > /run/blixard-deploy.lock")
+    assert "another deployment is running, by laptop" in failure_of("nix run .#deploy")
+    alpha.succeed("rm /run/blixard-deploy.lock")
+
 with subtest("no secret is replaced, a missing one is copied, and a failed switch ends the deployment"):
     assert "another deployment" in failure_of("flock . nix run .#deploy")
     before = secrets()
@@ -209,7 +239,7 @@ with subtest("no secret is replaced, a missing one is copied, and a failed switc
         host.succeed(f"mv {SECRET} /root/secret")
     assert "the cluster is running" in failure_of("nix run .#deploy")
     alpha.succeed(f"mv /root/secret {SECRET}")
-    alpha.succeed("echo 'echo a unit has failed; exit 4' > /run/fault", f"rm {PROFILE}")
+    alpha.succeed("echo 'echo a unit has failed; exit 4' > /run/fault")
     said = failure_of("nix run .#deploy")
     assert "alpha: the switch has failed" in said and "a unit has failed" in said and "beta: switching" not in said, said
     assert secrets() == before
@@ -224,9 +254,11 @@ with subtest("the reboot of an interrupted deployment is cancelled, and an agent
     assert "alpha: its agent has not rejoined" in said and "beta: switching" not in said, said
     gamma.fail("systemctl is-active blixard-deploy")
 
-with subtest("a host that admits no login while its switch hangs reboots into its previous system"):
-    alpha.succeed("echo 'systemctl stop sshd; tail -f /dev/null' > /run/fault")
-    assert "alpha: cannot log in after the switch" in failure_of("nix run .#deploy -- --timeout 2")
+with subtest("a host that enters emergency mode while its switch hangs reboots into its previous system"):
+    put(alpha.root / "etc/systemd/system/emergency.service", EMERGENCY_SHELL)
+    alpha.succeed("systemctl daemon-reload",
+                  "echo 'systemctl stop sshd; systemctl isolate emergency.target; tail -f /dev/null' > /run/fault")
+    assert "alpha: cannot log in after the switch" in failure_of("nix run .#deploy -- --timeout 4")
     alpha.wait_for_shutdown()
     alpha.start()
     alpha.fail(f"test -L {PROFILE}")

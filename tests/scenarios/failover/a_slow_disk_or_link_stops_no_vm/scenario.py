@@ -1,4 +1,4 @@
-"""VMs keep running with a stalled disk, long round trips, and a restart on slow disks. The status names the cause."""
+"""VMs keep running with a stalled disk, slow or cut links, and restarts on slow disks. The status names the cause."""
 
 import re
 
@@ -24,6 +24,16 @@ def metric(host, name):
 def followed_server():
     entry = delta.succeed("journalctl -u blixard --grep 'following a server' --lines 1 --output json")
     return named(servers, row(status(alpha)["nodes"], "id", int(json.loads(entry)["BLIXARD_PEER"]))["name"])
+
+
+def lease_deadline(host):
+    return int(re.search(r'"deadline":(\d+)', host.succeed("ask-fence /run/blixard/fence.sock '\"Status\"'"))[1])
+
+
+def wait_for_renewals(host):
+    """Waits for two renewals, because the first may have been granted already."""
+    seen = set()
+    wait_for(f"renewals of {host.name}", lambda: seen.add(lease_deadline(host)) or len(seen), lambda count: count > 2)
 
 
 def assert_no_suspension():
@@ -61,8 +71,31 @@ with subtest("a leader whose disk hangs gives way, and its worker follows anothe
     assert wait_for_cluster(machines, servers=3)["leader"] != stalled.name
     assert_no_suspension()
 
+with subtest("a server that is cut off from only the leader keeps its lease, and a fast third server takes over"):
+    lead_from(alpha, servers)
+    with slow_syncs([gamma], 2000):
+        before = status(alpha)["cluster"]
+        network.partition(["alpha"], ["beta"])
+        wait_for_problem(alpha, "server-lagging")
+        for _ in range(3):
+            wait_for_renewals(beta)
+        assert status(alpha)["cluster"]["term"] == before["term"]
+    wait_for("the transfer", lambda: status(gamma)["cluster"], lambda seen: seen and seen["leader"] == "gamma")
+    beta.succeed("blixard node uncordon beta")
+    wait_for("the notice", lambda: gamma.execute("blixard status")[1], lambda said: "to beta fails" in said)
+    assert_no_suspension()
+
+with subtest("a leader whose disk hangs stays if the others cannot reach each other"):
+    with disks[gamma].frozen():
+        gamma.succeed("systemd-run blixard node cordon beta")
+        gamma.wait_until_succeeds("journalctl -u blixard --since=-5s --grep 'disk has stalled'", timeout=MAX_WAIT)
+        wait_for_renewals(delta)
+    network.heal()
+    assert_no_suspension()
+
 with subtest("round trips take 500 ms for longer than a lease"), long_round_trips(machines, 500):
-    assert wait_for_problem(alpha, "link-slow")["severity"] == "notice"
+    wait_for("the notice", lambda: alpha.execute("blixard status")[1],
+             lambda said: re.search(r"notice link-slow: .* from delta to alpha takes", said))
     assert metric(alpha, "round_trip_seconds") >= 0.5
     assert_no_suspension()
 
@@ -72,3 +105,21 @@ with subtest("the leader and the worker restart on slow disks"), slow_syncs(serv
     leader.succeed("systemctl restart blixard")
     assert wait_for_cluster(machines, servers=3)["leader"] != leader.name
     assert_no_suspension()
+
+with subtest("a host with a slow disk becomes a worker, and a server again"):
+    # The oldest member remains a server.
+    nodes = status(alpha)["nodes"]
+    oldest, _, slow = sorted(servers, key=lambda host: row(nodes, "name", host.name)["id"])
+    lead_from(oldest, servers)
+    with slow_syncs([slow], 400):
+        for count in (1, 3):
+            apply(oldest, manifest(oldest) | {"cluster": {"servers": count}})
+            wait_for_cluster(machines, servers=count)
+    assert_no_suspension()
+
+with subtest("a server that is still stopping confirms renewals"):
+    lead_from(gamma, servers)
+    with disks[alpha].frozen():
+        alpha.succeed("systemctl stop --no-block blixard")
+        beta.succeed("systemctl stop blixard")
+        wait_for_renewals(delta)

@@ -2,6 +2,8 @@
 
 import re
 import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from browser import Browser, expect, photograph
 
@@ -50,6 +52,18 @@ def hold_like_a_backup(instance):
                  f"flock /run/blixard/volume-jobs/{instance}.hold-owner sh -c '{script}'")
 
 
+@contextmanager
+def delayed_jobs(host):
+    """Keeps the host's jobs from starting, except those that only plan."""
+    drop_ins = "/run/systemd/system/blixard-volume-job@.service.d"
+    gate = "ExecStartPre=+/bin/sh -c 'grep -rqs plan- /run/blixard/volume-jobs/%i* || /usr/bin/flock /run/gate true'"
+    host.succeed(f"mkdir -p {drop_ins}; printf '%s\\n' [Service] {shlex.quote(gate)} > {drop_ins}/gate.conf",
+                 "systemctl daemon-reload", f"systemd-run --unit=gate flock /run/gate {WAITS.removeprefix('exec ')}")
+    host.wait_until_fails("flock --nonblock /run/gate true")
+    yield
+    host.succeed("systemctl stop gate")
+
+
 def visit(role, path=""):
     identity = alpha.succeed(f"cd /run; blixard user add {role} --role {role} > /dev/null; cat {role}.pem")
     page = browser.sign_in(PAGE, identity)
@@ -87,11 +101,18 @@ with subtest("each host has a replica with a volume"):
     write(beta, far, "customers")
     alpha.succeed(f"blixard volume snapshot {far} mine")
 
-with subtest("a failed update is undone, system and data together"):
+with subtest("a failed update is undone, system and data together, although one job is late"):
     declare("db-broken", MIGRATES)
     wait_for("the update to halt", lambda: status(alpha)["updates"], lambda seen: seen and seen[0]["state"] == "halted")
-    assert "migrated" in alpha.succeed(f"head -n 1 {VMS}/{near}/data.img") + beta.succeed(f"head -n 1 {VMS}/{far}/data.img")
-    said = beta.succeed("blixard vm rollback db --volumes", timeout=MAX_WAIT)
+    (updated,) = [host for host in machines if "migrated" in host.succeed(f"head -n 1 {VMS}/{homes[host.name]}/data.img")]
+    with delayed_jobs(beta if updated is alpha else alpha):
+        rollback = ThreadPoolExecutor().submit(beta.succeed, "blixard vm rollback db --volumes")
+        wait_for("the job to be ready", lambda: alpha.execute("blixard status")[1],
+                 lambda said: f"on {updated.name}: waiting" in said)
+        updated.succeed("systemctl kill --signal=STOP 'blixard-volume-job@*'", f"rm {VMS}/{homes[updated.name]}/found")
+    wait_until_found(updated, homes[updated.name], "orders" if updated is alpha else "customers")
+    updated.succeed("systemctl kill --signal=CONT 'blixard-volume-job@*'")
+    said = rollback.result(MAX_WAIT)
     assert "with the volumes of before-update-" in said and "its volumes are unchanged" in said, said
     wait_for("the rollback", lambda: status(alpha)["updates"], lambda seen: seen[0]["state"] == "returned")
     found = [host.succeed(f"head -n 1 {VMS}/{name}/data.img").strip() for host, name in [(alpha, near), (beta, far)]]

@@ -115,7 +115,7 @@ pub struct Recorder {
     /// The credential of the last host that requested admission.
     pub credential: Mutex<Option<Credential>>,
     pub forwards: AtomicUsize,
-    pub heartbeats: AtomicUsize,
+    pub unanswered_batches: AtomicUsize,
     pub calls: AtomicUsize,
     /// Members that have introduced themselves.
     pub introduced: Mutex<Vec<(NodeId, Member)>>,
@@ -175,9 +175,9 @@ impl Inbound for Recorder {
             _ => Ok(NodeId(9)),
         }
     }
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
-        self.heartbeats.fetch_add(1, Ordering::Relaxed);
+    async fn heartbeats(&self, _via: NodeId, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
         if heartbeats.iter().any(|heartbeat| heartbeat.epoch == Some(UNANSWERED)) {
+            self.unanswered_batches.fetch_add(1, Ordering::Relaxed);
             std::future::pending::<()>().await;
         }
         let denial = |Heartbeat { node, epoch, .. }: Heartbeat| epoch.map(|epoch| format!("{node} at {epoch}"));
@@ -276,7 +276,7 @@ impl Node {
             forward_behaviour: Mutex::new(ForwardBehaviour::Echo),
             authority,
             admits: AtomicUsize::new(0),
-            heartbeats: AtomicUsize::new(0),
+            unanswered_batches: AtomicUsize::new(0),
             credential: Mutex::default(),
             forwards: AtomicUsize::new(0),
             calls: AtomicUsize::new(0),

@@ -260,10 +260,13 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::{Command, InstancePhase, TaskSpec};
+    use crate::lease::Grants;
     use crate::manifest::VmSpec;
     use crate::reconcile::{KnownAttempts, reconcile};
     use crate::schedule::schedule;
+    use crate::service::ServiceReport;
     use crate::state::tests::{Fixture, TAG, assert_refused, id, new_node, vm};
+    use crate::types::BootTime;
     use crate::types::{Hash, Resources, TaskId, TokenId};
     use crate::unit::Observed;
 
@@ -346,6 +349,20 @@ mod tests {
         assert!(fixture.placement("web-0").unwrap().stopping);
         fixture.report("web-0", InstancePhase::Stopped);
         assert_eq!(fixture.placement("web-0"), None);
+    }
+
+    #[test]
+    fn a_rejoined_node_returns_only_without_floating_addresses() {
+        let node = NodeId(2);
+        let mut fixture = recovered();
+        fixture.propose(rejoin(2, FIRST));
+        let state = &mut fixture.state;
+        let is_rejected = [Some([192, 0, 2, 80].into()), None].map(|held| {
+            let report = ServiceReport { held: held.into_iter().collect(), ..ServiceReport::default() };
+            state.nodes.get_mut(&node).unwrap().info.as_mut().unwrap().services = Some(Box::new(report));
+            Grants::default().rejection_reason(state, &Command::ReturnNode { node }, BootTime(0)).is_some()
+        });
+        assert_eq!(is_rejected, [true, false]);
     }
 
     #[test]

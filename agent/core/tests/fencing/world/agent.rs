@@ -235,7 +235,13 @@ impl World {
             grouped.entry(instance.clone()).or_default().push_back(action.change);
         }
         if reports {
-            let command = if returns { Command::ReturnNode { node } } else { Command::Report { node, vms, tasks } };
+            // A real agent registers at each start, which restores the report that a new cluster epoch has removed.
+            let lacks_report = self.declared.floating.is_some() && self.truth.service_report(node).is_none();
+            let command = match self.truth.nodes().get(&node) {
+                Some(member) if returns && lacks_report => self.registration(id, member.role),
+                _ if returns => Command::ReturnNode { node },
+                _ => Command::Report { node, vms, tasks },
+            };
             self.propose(id, command);
         }
         for (instance, changes) in grouped {

@@ -149,7 +149,8 @@ pub fn lagging(state: &State, nodes: &[NodeId], slow_disks: &[NodeId]) -> Vec<Pr
             (
                 format!("which connects to it at {address}"),
                 format!(
-                    "if its address has changed, restart its agent; otherwise see `journalctl -u blixard` on {name}"
+                    "if its address has changed, restart its agent; otherwise check its link to the leader, and see \
+                     `journalctl -u blixard` on {name}"
                 ),
             )
         };

@@ -31,7 +31,7 @@ fn scrape() -> String {
     };
     let lease = Some(Margin { left: Duration::ZERO, usual: Duration::ZERO });
     let mut latency = blixard_cluster::latency::Latency::default();
-    latency.round_trips.update([("beta".parse().unwrap(), Duration::ZERO)], std::time::Instant::now());
+    latency.round_trips.update([("beta".parse().unwrap(), Some(Duration::ZERO))], std::time::Instant::now());
     let own = MemberStatus { latency, raft_status, is_leader: true, certificate_expires: Some(Timestamp(1)), lease };
     let instances = vec![proto::InstanceUse {
         disk_operations: Some(1),

@@ -1,0 +1,92 @@
+"""Shows what a deployment does to the hosts and the VMs, and obtains the user's consent before any host is switched."""
+
+import json
+import shlex
+import sys
+
+from boot_losses import boot_losses
+from facts import Table
+from outcome import MANIFEST
+from remote import Failure, Host, printable, script_file
+from systems import parse_systems
+from uplink_losses import uplink_losses
+
+BOOTED = "/run/booted-system"
+# One loss per line. Like the booted system, it lasts until the next boot.
+ACCEPTED = "/run/blixard-deploy.accepted"
+
+
+def show_losses(host: Host, system: str) -> list[str]:
+    """Lists what the system lacks of the booted one. Returns the critical losses that nobody has accepted."""
+    systems = parse_systems(host.read("compare its systems", script_file("systems.sh", BOOTED, system)))
+    if not systems.booted["exists"]:
+        host.say(f"warning: there is no {BOOTED} to compare the new system with")
+    losses = [*boot_losses(systems), *uplink_losses(systems)]
+    if not losses:
+        return []
+    accepted = host.read("read the accepted losses", f"[ ! -e {ACCEPTED} ] || cat {ACCEPTED}").splitlines()
+    host.say("unlike the booted system, the new one")
+    for loss in losses:
+        label = "accepted" if loss.text in accepted else "critical" if loss.is_critical else "minor"
+        print(printable(f"  {label + ':':9} {loss.text}"), flush=True)
+    return [loss.text for loss in losses if loss.is_critical and loss.text not in accepted]
+
+
+def refuse_losses(losses: dict[Host, list[str]], accepted_hosts: list[str]) -> None:
+    if names := [host.name for host, lost in losses.items() if lost and host.name not in accepted_hosts]:
+        options = " ".join(f"--accept-loss {name}" for name in names)
+        raise Failure(f"{', '.join(names)} may not boot or be reachable with the new system; no host was switched",
+                      "restore what is marked critical above in a module, and list that in hosts.NAME.modules in site.nix; "
+                      f"if the loss is intended, add `{options}`")
+
+
+def record_losses(losses: dict[Host, list[str]]) -> None:
+    for host, lost in losses.items():
+        if lost:
+            host.run("record the accepted losses", f"printf '%s\\n' {shlex.join(lost)} >> {ACCEPTED}")
+
+
+def show_plan(host: Host, system: str, status: Table) -> list[str]:
+    """Prints the cluster's plan for the system's manifest. Returns the instances with data that it removes."""
+    declared = read_vms(host, system + MANIFEST)
+    if declared is None:
+        print("no plan: the new system has no manifest", flush=True)
+        return []
+    if not status.get("nodes"):
+        print(printable(f"no plan: no agent responds. The manifest declares {', '.join(declared) or 'no VM'}"), flush=True)
+        return []
+    # The deployment may be what restores the quorum, or brings the agent that can read this manifest.
+    plan = host.read("read the plan", f"blixard plan {shlex.quote(system + MANIFEST)} 2>&1 || "
+                                      "echo 'warning: the running agent cannot plan this manifest'")
+    print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
+    current = read_vms(host, MANIFEST) or {}
+    removed = [vm["instance"] for vm in status["vms"] if is_removed(vm, declared) and has_data(vm, current)]
+    if removed:
+        print(printable(f"warning: this removes VMs with data: {', '.join(removed)}. Their volumes are kept"), flush=True)
+    return removed
+
+
+def read_vms(host: Host, path: str) -> Table | None:
+    """Returns the VMs of a manifest, or None if there is no such file."""
+    text = host.read(f"read {path}", f"[ ! -e {shlex.quote(path)} ] || cat {shlex.quote(path)}")
+    try:
+        return dict(json.loads(text).get("vms", {})) if text else None
+    except ValueError as error:
+        raise Failure(f"{host.name}: {path} is not JSON: {error}; no host was switched",
+                      "check services.blixard.manifestFile") from None
+
+
+def is_removed(vm: Table, declared: Table) -> bool:
+    return bool(vm["owner"] == "manifest" and vm["replica"] >= len(declared.get(vm["name"], {}).get("runners", [])))
+
+
+def has_data(vm: Table, declared: Table) -> bool:
+    is_on_shared_storage = any(need.startswith("mount:") for need in declared.get(vm["name"], {}).get("needs") or [])
+    return bool(vm["volumesNode"] or vm["diskMiB"] or is_on_shared_storage)
+
+
+def ask_about_removals(removed: list[str]) -> None:
+    if removed and sys.stdin.isatty():
+        print(printable(f"Remove {', '.join(removed)}? [y/N] "), end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise Failure("cancelled; no host was switched", "to keep a VM, declare it again under its name")

@@ -1,0 +1,100 @@
+# shellcheck shell=sh
+# Prints how two NixOS systems boot and connect, and the hardware that this host uses. It changes nothing.
+# Each line is a key, a space and a value. systems.py reads them.
+# Usage: BOOTED_SYSTEM NEW_SYSTEM
+export LC_ALL=C
+
+emit() { awk -v key="$subject.$1" '{ print key, $0 }'; }
+# Prints those of the files that exist, each with a final newline.
+show() { for shown; do if [ -f "$shown" ]; then cat "$shown" && echo; fi; done; }
+# Prints the files in the store that the input names, if their names match the pattern.
+follow() { grep -aoE "/[^ \"'=]*/[a-z0-9]{32}-$1" | sort -u | while read -r path; do show "$path"; done; }
+
+unpack() { tail -c "+$((offset + 1))" "$initrd" | $decompress | cpio --quiet "$@"; } 2> /dev/null
+
+# Finds the archive with /init. Others can precede it, such as that of the microcode.
+find_archive() {
+  for format in '\x28\xb5\x2f\xfd zstd -dc' '\x1f\x8b\x08 gzip -dc' '\xfd7zXZ xz -dc' 'BZh.1AY bzip2 -dc' \
+    '\x02\x21\x4c\x18 lz4 -dc' '\x89LZO lzop -dc' '\x5d\x00\x00..\xff{8} xz -dc' '070701 cat'; do
+    decompress=${format#* }
+    for offset in $(grep -aboP -m 20 "${format%% *}" "$initrd" | cut -d : -f 1 | head -n 20); do
+      names=$(unpack -t) || continue
+      if printf '%s\n' "$names" | grep -xE '(\./)?init' > /dev/null; then return 0; fi
+    done
+  done
+  return 1
+}
+
+# The initrd has no references in the store, so only its contents tell what it does.
+describe_initrd() {
+  initrd=$1
+  if ! find_archive; then
+    echo yes | emit initrd-unreadable
+    return
+  fi
+  printf '%s\n' "$names" | grep -E 'bin/|\.ko|\.network$|libcryptsetup-token' | emit initrd-files
+  unpack -i --to-stdout '*-stage-1-init.sh' | grep -E 'cryptsetup|fido2luks|udhcpc|ip a' | emit stage-1
+  unpack -i --to-stdout '*-initrd-crypttab' | emit initrd-crypttab
+}
+
+describe_system() {
+  subject=$1 system=$2 units=$2/etc/systemd/system
+  if [ -d "$system" ]; then echo yes | emit exists; fi
+  if [ -e "$system/initrd" ]; then describe_initrd "$system/initrd"; fi
+  show "$system/etc/fstab" | emit fstab
+  show "$units"/*.mount | sed -n 's/^Where=//p' | emit mount-units
+  show "$system/etc/hostid" | od -A n -N 4 -t x4 | emit host-id
+  show "$system/etc/crypttab" | emit crypttab
+  show "$system/kernel-params" | emit kernel-params
+  show "$system"/kernel-modules/lib/modules/*/modules.dep | sed 's/:.*//; s|.*/||' | emit modules
+
+  switch=$system/bin/switch-to-configuration
+  show "$switch" | grep -aE 'INSTALL_BOOTLOADER=|/[a-z0-9]{32}-(install-|systemd-boot|bootinstall)' | emit installer
+  show "$switch" | follow install-grub.sh | emit grub-installer
+  show "$switch" | follow install-grub.sh | follow grub-config.xml | emit grub
+
+  for unit in "$units"/*.wants/*; do
+    if [ -s "$units/${unit##*/}" ]; then printf '%s\n' "${unit##*/}"; fi
+  done | emit units
+  for file in "$system"/etc/systemd/network/*.net*; do
+    if [ -f "$file" ]; then echo '[File]' && show "$file" "$file".d/*.conf; fi
+  done | emit networkd
+  show "$units"/network*.service "$units"/*-netdev.service "$units"/wireguard-*.service |
+    follow "unit-script-[^ \"']*" | grep -E '\bip ' | emit network-scripts
+  show "$system/etc/ssh/sshd_config" | emit sshd
+  show "$system/etc/ssh/authorized_keys.d/root" | emit keys
+}
+
+# Prints the modules that drive these devices, and the buses above them.
+drivers() {
+  for device; do
+    path=$(readlink -e "$device") || continue
+    while [ -n "$path" ]; do
+      if [ -L "$path/driver/module" ]; then readlink "$path/driver/module"; fi
+      path=${path%/*}
+    done
+  done | sed 's|.*/||'
+}
+
+for program in awk sed grep ip; do
+  command -v "$program" > /dev/null || { echo "$program is not installed" >&2; exit 1; }
+done
+[ -d "$2" ] || { echo "$2 is missing" >&2; exit 1; }
+describe_system booted "$1"
+describe_system new "$2"
+
+subject=host
+set --
+for device in /dev/* /dev/*/* /dev/disk/*/* /dev/zvol/*/*/* /dev/zvol/*/*/*/*; do
+  if [ -b "$device" ]; then set -- "$@" "$device"; fi
+done
+if [ $# != 0 ]; then stat -L -c '%t:%T %n' "$@" | emit devices; fi
+lsblk -nro TYPE 2> /dev/null | emit layers
+drivers /sys/block/*d[a-z]*/device /sys/block/mmcblk*/device /sys/class/nvme/*/device | emit disk-drivers
+drivers /sys/class/net/*/device | emit card-drivers
+echo "${SSH_CONNECTION-}" | emit connection
+show /root/.ssh/authorized_keys | emit keys
+ip -json -details address | emit links
+ip -json -4 route show default | emit routes4
+ip -json -6 route show default | emit routes6
+for link in /sys/class/net/*/wireless; do echo "$link"; done | cut -d / -f 5 | emit wireless

@@ -1,0 +1,67 @@
+"""What the hardware file keeps, and where the survey stops."""
+
+import unittest
+
+from test_layouts import MDSTAT, ROOT, device, disk, encrypted, host, mirror, pool, surveyed
+
+ZFS_ROOT = "tank/root / zfs defaults 0 0"
+VOLUME = device("vg-a", "lvm", at="/")
+BTRFS = {"fstype": "btrfs", "uuid": "9"}
+GAPS = {
+    "no root file system": host(""),
+    "line 2 of /etc/fstab": host(ROOT + "/dev/sdb"),
+    "listed twice": host(ROOT + ROOT),
+    "type fuse.mergerfs": host(ROOT + "/a:/b /c fuse.mergerfs"),
+    "fsType xfs": host("/dev/sda2 / auto", [disk("sda", at="/", fstype="xfs")]),
+    "credentials=/run/secrets/nas": host(ROOT + "//nas/a /a cifs credentials=/run/secrets/nas"),
+    "requires=vpn.service": host(ROOT + "nas:/a /a nfs x-systemd.requires=vpn.service"),
+    "network in the initrd": host("nas:/a / nfs x-initrd.mount"),
+    "fstab mount /var/lib;": host(mount_units="/run/wrappers\n/tmp\n/var/lib"),
+    "lsblk": host(block_devices=""),
+    "/dev/vg/a of the mount /a is not active": host(ROOT + "/dev/vg/a /a ext4 noauto"),
+    "of type thin": host(ROOT, [disk("sda", VOLUME)], mapper_targets="vg-a: thin"),
+    "mount / is on the LUKS": host(ROOT, [disk("sda", VOLUME), encrypted("sdb", VOLUME)], mapper_targets="vg-a: linear"),
+    "LUKS device vault": host(ROOT, [disk("sda", at="/", **BTRFS), encrypted("sdb", **BTRFS)]),
+    "pool tank is on the LUKS": host(ZFS_ROOT, [encrypted("sda", fstype="zfs_member", label="tank")]),
+    "without a LUKS header": host(ROOT, [disk("sda", device("a", "crypt", at="/"))]),
+    "crypttab unlocks vault": host(ROOT, [encrypted("sda", at="/")], crypttab="vault"),
+    "randomEncryption": host(ROOT + "/dev/mapper/a none swap", [disk("sda", device("a", "crypt"))],
+                             fstab_devices="/dev/mapper/a /dev/a"),
+    "iscsi disk": host(ROOT, [disk("sda", at="/") | {"tran": "iscsi"}]),
+    "bcache0": host(ROOT, [disk("sda", device("bcache0", "disk", at="/"))]),
+    "NVMe disks on the network": host(nvme_transports="pcie\ntcp"),
+    "imports the pool tank": host(zfs_devices=pool("tank", "/dev/sdb")),
+    "not in one directory": host(ZFS_ROOT, zfs_devices=pool("tank", "/dev/sdb", "/dev/disk/by-id/a")),
+    "tank/root is encrypted": host(ZFS_ROOT, zfs_encryption="-\ntank/root"),
+    "driver of eth0": host(external_drivers="eth0"),
+    "extraInstallCommands": host(boot_script='#!/bin/sh\n/a/bin/systemd-boot "$@"\nrsync -a /boot/ /boot2'),
+}
+
+
+class Hardware(unittest.TestCase):
+    def test_each_gap_is_named_once(self):
+        for cause, sections in GAPS.items():
+            with self.subTest(cause):
+                (gap,) = surveyed(sections)[2].gaps
+                self.assertIn(cause, gap)
+
+    def test_lvm_on_luks_on_raid_keeps_every_layer(self):
+        disks = mirror(device("vault", "crypt", VOLUME), fstype="crypto_LUKS", uuid="12")
+        module, _, _ = surveyed(host(ROOT, disks, mdstat=MDSTAT, mapper_targets="vg-a: linear"))
+        self.assertRegex(module, '(?s)swraid.enable = true.*"vault".device = lib.mkDefault "/dev/disk/by-uuid/12"')
+
+    def test_the_storage_of_a_container_is_left_out(self):
+        disks = [disk("sda", at="/"), disk("sdb", device("vg-c", "lvm", at="/var/lib/incus/c"))]
+        module, _, findings = surveyed(host(ROOT, disks, mapper_targets="vg-c: thin"))
+        self.assertNotRegex(module, "incus|assertion")
+        self.assertIn("/var/lib/incus/c is not in /etc/fstab", findings.warnings[-1])
+
+    def test_a_password_is_not_copied(self):
+        module, _, _ = surveyed(host(ROOT + "//nas/a /a cifs guest,password=sesame"))
+        self.assertIn("has a password", module)
+        self.assertNotIn("sesame", module)
+
+    def test_text_from_a_host_stays_text(self):
+        module, _, findings = surveyed(host(ROOT + 'none /${a}"\\040b tmpfs\nnone /\x1b[2J other'))
+        self.assertIn(r'fileSystems."/\${a}\" b"', module)
+        self.assertIn(r"/\x1b[2J", findings.gaps[0])

@@ -1,0 +1,119 @@
+"""What a deployment reads from the files of systems, shows, and asks."""
+
+import contextlib
+import io
+import json
+import os
+import subprocess
+from unittest import mock
+
+import preview
+from local_host import LocalHostTest
+from remote import Failure
+
+STORE = f"nix/store/{'a' * 32}"
+SCRIPTED = {"init": "", f"{STORE}-stage-1-init.sh": 'echo -n "$passphrase" | cryptsetup luksOpen /dev/x root &> /dev/null\n'}
+SYSTEMD = {"init": "", f"{STORE}-initrd-crypttab": "root /dev/x - \n"}
+
+
+class PreviewTest(LocalHostTest):
+    def setUp(self):
+        super().setUp()
+        self.output = self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        self.new = str(self.write("new/kernel-params", "").parent)
+
+
+class Losses(PreviewTest):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.multiple(preview, BOOTED=f"{self.root}/booted", ACCEPTED=f"{self.root}/accepted"))
+        os.environ["SSH_CONNECTION"] = "192.0.2.9 1 192.0.2.1 22"
+        self.program("ip", """echo '[{"ifname": "eth0", "addr_info": [{"local": "192.0.2.1"}]}]'""")
+
+    def losses(self):
+        return preview.show_losses(self.host, self.new)
+
+    def archive(self, files, compressor):
+        for name, text in files.items():
+            self.write(name, text)
+        return subprocess.check_output(f"cpio --quiet -o -H newc | {compressor}", shell=True, cwd=self.root,
+                                       input="\n".join(files).encode())
+
+    def initrd(self, system, files, compressor):
+        microcode = self.archive({"kernel/x86/microcode/AuthenticAMD.bin": "BZh91AY"}, "cat")
+        self.write(f"{system}/initrd", "").write_bytes(microcode + self.archive(files, compressor))
+
+    def test_both_kinds_of_initrd_are_read_after_the_microcode(self):
+        self.initrd("new", {"init": ""}, "zstd")
+        for files, compressor in [(SCRIPTED, "gzip"), (SCRIPTED, "xz"), (SYSTEMD, "zstd"), (SYSTEMD, "cat")]:
+            self.initrd("booted", files, compressor)
+            self.assertEqual(self.losses(), ["does not open the LUKS device root on /dev/x"], compressor)
+
+    def test_a_truncated_initrd_is_critical(self):
+        self.initrd("booted", SYSTEMD, "gzip | head -c 60")
+        self.assertIn("cannot unpack", self.losses()[0])
+
+    def test_the_scripts_of_the_boot_loader_and_the_network_are_followed(self):
+        for system, disk in [("booted", "/dev/x"), ("new", "/dev/y")]:
+            xml = self.write(f"{system}/{STORE}-grub-config.xml", f'<attr name="devices">\n<string value="{disk}" /></attr>')
+            installer = self.write(f"{system}/{STORE}-install-grub.sh", f"perl install-grub.pl {xml} $@")
+            self.write(f"{system}/bin/switch-to-configuration", f"export INSTALL_BOOTLOADER='{installer}'")
+        script = self.write(f"{STORE}-unit-script-start/bin/start", 'ip addr replace "192.0.2.1/24" dev "eth0"')
+        self.write("booted/etc/systemd/system/network-addresses-eth0.service", f"ExecStart={script} ")
+        self.assertEqual(self.losses(), ["does not install GRUB on /dev/x", "does not configure the address 192.0.2.1"])
+
+    def test_mount_units_and_the_host_id_of_zfs_are_compared(self):
+        for system, host_id in [("booted", "aaaa"), ("new", "bbbb")]:
+            self.write(f"{system}/etc/hostid", host_id)
+            self.write(f"{system}/etc/fstab", "pool/root / zfs defaults")
+        self.write("booted/etc/systemd/system/etc-ssh.mount", "[Mount]\nWhere=/etc/ssh\n")
+        self.write("booted/etc/systemd/system/media.mount", "[Mount]\nWhere=/media\n")
+        self.assertEqual(self.losses(), ["does not mount /etc/ssh", "imports ZFS pools without networking.hostId 61616161"])
+
+    def test_an_acknowledgement_covers_one_host_and_the_losses_that_were_shown(self):
+        odd = "console='$(false)\x1b[2J"
+        self.write("booted/kernel-params", f"quiet {odd}")
+        losses = {self.host: self.losses()}
+        self.assertRaisesRegex(Failure, "--accept-loss alpha", preview.refuse_losses, losses, ["beta"])
+        preview.refuse_losses(losses, ["alpha"])
+        preview.record_losses(losses)
+        self.write("booted/kernel-params", f"quiet {odd} ip=dhcp")
+        self.assertEqual(self.losses(), ["lacks the kernel parameter ip=dhcp"])
+        self.assertIn("quiet", self.output.getvalue())
+        self.assertNotIn("\x1b", self.output.getvalue())
+
+
+def instance(name, replica=0, owner="manifest", volumes="alpha"):
+    return {"name": name, "replica": replica, "instance": f"{name}-{replica}", "owner": owner, "volumesNode": volumes,
+            "diskMiB": 0}
+
+
+class Plans(PreviewTest):
+    def setUp(self):
+        super().setUp()
+        current = self.write("manifest.json", json.dumps({"vms": {"nas": {"needs": ["mount:/nas"]}}}))
+        self.enterContext(mock.patch("preview.MANIFEST", str(current)))
+        self.manifest = self.write(f"new{current}", json.dumps({"vms": {"db": {"runners": ["one"]}}}))
+
+    def test_removals_are_found_even_if_the_agent_cannot_plan(self):
+        self.program("blixard", "echo unknown field >&2; exit 1")
+        vms = [instance("db"), instance("db", 1), instance("mail"), instance("own", owner="cli"),
+               instance("web", volumes=None), instance("nas", volumes=None)]
+        self.assertEqual(preview.show_plan(self.host, self.new, {"nodes": [{}], "vms": vms}), ["db-1", "mail-0", "nas-0"])
+        self.assertIn("unknown field\nwarning", self.output.getvalue())
+
+    def test_a_damaged_manifest_is_refused(self):
+        self.manifest.write_text("{")
+        self.assertRaisesRegex(Failure, "is not JSON", preview.show_plan, self.host, self.new, {})
+
+    def test_only_a_terminal_is_asked_and_the_default_is_no(self):
+        def ask(answer, is_terminal=True, removed=("db-0",)):
+            stdin = mock.Mock(isatty=lambda: is_terminal, readline=lambda: answer)
+            with mock.patch.multiple("sys", stdin=stdin, stderr=self.output):
+                preview.ask_about_removals(removed)
+
+        ask("y\n")
+        ask("", is_terminal=False)
+        ask("", removed=[])
+        for answer in ["", "\n", "no\n"]:
+            self.assertRaisesRegex(Failure, "cancelled", ask, answer)
