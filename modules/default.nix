@@ -27,6 +27,7 @@
     ./host/relay.nix
     ./cluster/migration.nix
     ./cluster/replication.nix
+    ./host/resolver.nix
     ./cluster/scheduling.nix
     ./host/runners.nix
     ./host/secret.nix
@@ -39,9 +40,11 @@
     ./cluster/tasks.nix
     ./host/tunnel.nix
     ./host/units.nix
+    ./host/unmanaged-links.nix
     ./host/usb.nix
     ./host/vm-files.nix
     ./cluster/vms.nix
+    ./host/volatile-data.nix
     ./cluster/warnings.nix
     ./monitoring/notifications.nix
     ./monitoring/watching.nix

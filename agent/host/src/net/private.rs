@@ -9,6 +9,7 @@
 mod dns;
 mod forwarding;
 mod links;
+mod own_names;
 mod rules;
 mod tunnel;
 

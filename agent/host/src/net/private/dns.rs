@@ -11,11 +11,13 @@ use std::process::Command;
 use blixard_core::network::Directory;
 use blixard_sys::program::run_tool;
 
-use super::Applied;
+use super::{Applied, own_names};
 use crate::net::link;
 use crate::net::port::{Port, Segment};
 use crate::run_dir::{self, RunDir};
 
+/// The gateways' port 53 is redirected here, so that the host's own DNS server can listen on all addresses.
+pub const PORT: u16 = 7428;
 const UNIT: &str = "blixard-dns.service";
 /// systemd removes it when the unit stops.
 const PID_FILE: &str = "/run/blixard-dns/pid";
@@ -72,7 +74,7 @@ impl Dns {
         }
         self.names.sync(names(directory), |names| write(&self.folder, "names", names).and_then(|()| reload()))?;
         let config = config(directory);
-        self.config.sync(config.clone(), |config| {
+        self.config.sync(config.clone() + &own_names::config(), |config| {
             write(&self.folder, "dnsmasq.conf", config).and_then(|()| systemctl(&["restart"]))
         })?;
         // The guests do not depend on this.
@@ -91,7 +93,7 @@ impl Dns {
 fn send_probe(server: Ipv4Addr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((server, 0))?;
     socket.set_nonblocking(true)?;
-    socket.send_to(PROBE, (server, 53))?;
+    socket.send_to(PROBE, (server, PORT))?;
     Ok(socket)
 }
 
@@ -116,7 +118,7 @@ fn write(folder: &Path, name: &str, text: &str) -> io::Result<()> {
 /// The unit has the options that do not depend on the networks. Leases never expire, because a migrated guest would
 /// ask its former host to renew them.
 fn config(directory: &Directory) -> String {
-    let mut text = String::new();
+    let mut text = format!("port={PORT}\n");
     for (name, network) in &directory.networks {
         let subnet = network.settings.subnet;
         let bridge = name.bridge();
