@@ -12,6 +12,7 @@
     ./cluster/conflicts.nix
     ./host/directory-shares.nix
     ./host/disabled.nix
+    ./host/dns.nix
     ./host/firewall-reload.nix
     ./host/firewall.nix
     ./cluster/firewalls.nix
@@ -27,7 +28,6 @@
     ./host/relay.nix
     ./cluster/migration.nix
     ./cluster/replication.nix
-    ./host/resolver.nix
     ./cluster/scheduling.nix
     ./host/runners.nix
     ./host/secret.nix

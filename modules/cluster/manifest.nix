@@ -44,9 +44,10 @@ let
             (import ../image/devices.nix { inherit lib; }).interfaces name vm.image k
           );
     in
-    map (interface: { inherit (interface) id type; }) (
-      lib.concatLists (lib.genList ofReplica (lib.length vm.runners))
-    );
+    map (interface: {
+      inherit (interface) id type;
+      inherit (vm) host;
+    }) (lib.concatLists (lib.genList ofReplica (lib.length vm.runners)));
   renamedInterfaces =
     name: vm:
     lib.optionals (vm.config != null && vm.keepInterfaceNames == null) (
@@ -295,7 +296,7 @@ in
           cfg.manifestFile.interfaces or [ ]
         else
           lib.concatLists (lib.mapAttrsToList interfaces cfg.vms);
-      description = "The type of each instance's interfaces, and their names on the host.";
+      description = "Each instance's interfaces: their type, their name on the host, and the host that the VM is pinned to.";
     };
 
     rendered.renamedInterfaces = mkOption {

@@ -1,4 +1,4 @@
-# A host's part in private networks: its firewall, and its DNS and DHCP server.
+# A host's part in private networks: its tunnel and its firewall. dns.nix has their DNS and DHCP server.
 #
 # The tap service creates the links and their rules. Nothing here depends on a network's name, so a new network needs no switch.
 {
@@ -27,8 +27,6 @@ let
     53
     7428
   ];
-  # The unit sees the files that the tap service writes here.
-  dnsFiles = "/run/blixard-dns-files";
 
   # Without the rest of NixOS, there is no firewall to examine.
   isNixos = options ? boot;
@@ -67,24 +65,6 @@ let
       UDP port ${toString port} is used within the tunnel.
       Set services.blixard.tunnel.port to another.
     '';
-
-  dnsOptions = [
-    "--conf-file=${dnsFiles}/dnsmasq.conf"
-    "--addn-hosts=${dnsFiles}/names"
-    "--dhcp-hostsfile=${dnsFiles}/leases"
-    "--pid-file=/run/blixard-dns/pid"
-    "--bind-interfaces"
-    "--except-interface=lo"
-    "--no-hosts"
-    "--dhcp-authoritative"
-    "--dhcp-lease-max=100000"
-    "--leasefile-ro"
-    # A guest must not choose a name.
-    "--dhcp-ignore-names"
-    # These two spare it CAP_NET_ADMIN and CAP_NET_RAW.
-    "--dhcp-broadcast"
-    "--no-ping"
-  ];
 in
 {
   options.services.blixard.tunnel = {
@@ -133,36 +113,6 @@ in
       };
 
       systemd.services.blixard-taps.path = [ pkgs.wireguard-tools ];
-      # The tap service starts it once the bridges exist.
-      systemd.services.blixard-dns = {
-        description = "DNS and DHCP server of Blixard's private networks";
-        # At shutdown, guests resolve names until they have left.
-        before = [ "blixard-drain.service" ];
-        stopIfChanged = false;
-        startLimitIntervalSec = 0;
-        serviceConfig = import ../lib/confined.nix // {
-          # It forks once it is listening.
-          Type = "forking";
-          PIDFile = "/run/blixard-dns/pid";
-          ExecStart = "${pkgs.dnsmasq}/bin/dnsmasq ${toString dnsOptions}";
-          Restart = "always";
-          RestartSec = "1s";
-          TimeoutSec = "10s";
-          DynamicUser = true;
-          RuntimeDirectory = "blixard-dns";
-          BindReadOnlyPaths = "/run/blixard/dns:${dnsFiles}";
-          AmbientCapabilities = [ "CAP_NET_BIND_SERVICE" ];
-          CapabilityBoundingSet = [ "CAP_NET_BIND_SERVICE" ];
-          RestrictAddressFamilies = [
-            "AF_INET"
-            "AF_INET6"
-            "AF_NETLINK"
-            "AF_UNIX"
-          ];
-          PrivateDevices = true;
-          SystemCallFilter = [ "@system-service" ];
-        };
-      };
     }
   );
 }

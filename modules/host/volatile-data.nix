@@ -9,9 +9,13 @@ let
   cfg = config.services.blixard;
   directory = toString cfg.settings.node.data_dir;
 
-  # Persistence modules declare either kind.
+  # Persistence modules declare any of these.
   mounts =
     config.systemd.mounts
+    ++ map (mount: {
+      inherit (mount) type;
+      where = lib.removePrefix "/sysroot" mount.where;
+    }) config.boot.initrd.systemd.mounts
     ++ lib.mapAttrsToList (_: fs: {
       where = fs.mountPoint;
       type = fs.fsType;

@@ -68,12 +68,22 @@ let
     Dhcpcd = {
       module = { };
       resolver = "resolved on port 53";
-      holds = host: host.networking.dhcpcd.denyInterfaces == links && host.security.polkit.enable;
+      holds =
+        host:
+        host.networking.dhcpcd.denyInterfaces == links
+        && host.networking.dhcpcd.persistent
+        && host.security.polkit.enable;
     };
     Docker = {
       module.virtualisation.docker.enable = true;
       resolver = "resolved";
-      holds = host: host.services.blixard.firewall.allowBridged;
+      holds =
+        host:
+        host.services.blixard.firewall.allowBridged
+        &&
+          lib.hasInfix "DNSStubListenerExtra=127.0.0.1:7428"
+            host.environment.etc."systemd/resolved.conf".text
+        && lib.hasSuffix "--server=127.0.0.1#7428" host.systemd.services.blixard-dns.serviceConfig.ExecStart;
     };
     DnsServerOfTheLan = {
       module.services.blocky.enable = true;
@@ -100,7 +110,7 @@ let
     Networkd = {
       module.networking.useNetworkd = true;
       module.networking.firewall.enable = false;
-      module.systemd.network.networks."30-tap".name = "vp-*-1";
+      module.systemd.network.networks."30-tap".name = "vp-*-1 b*";
       module.systemd.network.networks."90-any".name = "*";
       resolver = "resolved on port 53";
       holds =

@@ -107,3 +107,9 @@ with subtest("the lease is kept by the new agent: the automatic VM outlives the 
     wait_for("the time of a lease and a kill to pass", lambda: uptime(alpha), lambda now: now > begun + LEASE + KILL)
     assert lives(alpha) == before
     observer.check()
+
+with subtest("an uninstall stops the VMs"):
+    listed = alpha.succeed("systemctl list-units --plain --no-legend --full --state=active 'blixard*'")
+    removal = switching.plan([line.split()[0] for line in listed.splitlines()], new, {})
+    alpha.succeed(f"systemctl stop {' '.join(removal.stop)}")
+    alpha.fail("systemctl is-active blixard-auto@web-0 blixard-vm@db-0")

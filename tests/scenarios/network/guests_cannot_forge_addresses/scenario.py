@@ -167,6 +167,11 @@ with subtest("the host's own DNS server can listen on all addresses, and guests 
         beta.wait_until_succeeds(app.inside(command))
     beta.succeed("systemctl is-active own-dns", "systemctl stop own-dns", "systemctl start systemd-resolved")
 
+with subtest("a DNS flow that began without the redirect is removed"):
+    flow = "-p udp -s 10.80.0.99 -d 10.80.0.1 --sport 5300 --dport 53"
+    beta.succeed(f"conntrack -I {flow} -t 600", f"conntrack -G {flow}", "nft delete table inet blixard")
+    beta.wait_until_fails(f"conntrack -G {flow}", timeout=MAX_WAIT)
+
 with subtest("a guest gets the real address of its host, and the other entries of /etc/hosts"):
     alpha.succeed("dnsmasq --bind-interfaces --listen-address=192.168.1.1 --no-resolv --no-hosts --address=/own.example/192.0.2.1")
     beta.succeed("printf '127.0.0.2 own.example\\n192.0.2.2 nas.own.example\\n' >> /etc/hosts", "resolvectl dns br0 192.168.1.1")

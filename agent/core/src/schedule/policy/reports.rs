@@ -22,8 +22,9 @@ pub(crate) fn delay_placement(state: &State, id: &InstanceId, is_crowded: bool, 
     let Some(spec) = state.desired_spec(id) else {
         return false;
     };
-    let applied_at = state.manifest_applied_at();
-    hosts(state).any(|host| spec.needs.iter().any(|need| is_within(applied_at, wait_ms(host, need, is_crowded), clock)))
+    let awaits_switches = is_crowded && is_within(state.private_networks_since(), SWITCH_MS, clock);
+    let is_awaited = |host, need| is_within(state.manifest_applied_at(), wait_ms(host, need, awaits_switches), clock);
+    hosts(state).any(|host| spec.needs.iter().any(|need| is_awaited(host, need)))
 }
 
 /// Returns whether a host that has just booted is still setting up its networks. All placements wait for it, so that
@@ -44,11 +45,11 @@ pub(crate) fn may_be_awaited(state: &State, clock: Clock) -> bool {
 }
 
 /// Returns how long a placement waits for `host` to report `need`.
-fn wait_ms(host: &Node, need: &Need, is_crowded: bool) -> u64 {
+fn wait_ms(host: &Node, need: &Need, awaits_switches: bool) -> u64 {
     let Some(info) = host.info.as_ref().filter(|info| !info.capabilities.contains(need)) else { return 0 };
     let takes_instances = host.availability == Availability::Active && info.resources.cpus > 0;
     match need {
-        Need::Network(_) if is_crowded && takes_instances => SWITCH_MS,
+        Need::Network(_) if awaits_switches && takes_instances => SWITCH_MS,
         Need::Network(_) if info.tunnel.is_some() => SETUP_MS,
         _ => CHECK_MS,
     }

@@ -206,6 +206,17 @@ fn replicas_spread_although_a_deployment_gives_hosts_their_tunnels_one_by_one() 
 }
 
 #[test]
+fn more_replicas_do_not_wait_for_a_host_that_has_long_lacked_a_tunnel() {
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.propose(registration(1, 0, &[]));
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    fixture.run_after(600);
+    offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 2));
+    fixture.run_after(2);
+    assert_eq!(fixture.node_of("web-1"), Some(1));
+}
+
+#[test]
 fn placements_wait_briefly_for_the_networks_of_a_host_that_has_booted() {
     let mut fixture = cluster(2);
     offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 1));

@@ -90,6 +90,15 @@ impl Dns {
     }
 }
 
+/// Ends the flows that began without the redirect. A client that keeps its UDP socket would never get a response.
+pub fn remove_stale_flows(directory: &Directory) {
+    for network in directory.networks.values() {
+        let flows = format!("-p udp --orig-dst {} --dport 53 --reply-port-src 53", network.settings.subnet.gateway());
+        // It fails if there are none.
+        _ = run_tool(Command::new("conntrack").arg("-D").args(flows.split(' ')), "");
+    }
+}
+
 fn send_probe(server: Ipv4Addr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((server, 0))?;
     socket.set_nonblocking(true)?;
@@ -118,7 +127,8 @@ fn write(folder: &Path, name: &str, text: &str) -> io::Result<()> {
 /// The unit has the options that do not depend on the networks. Leases never expire, because a migrated guest would
 /// ask its former host to renew them.
 fn config(directory: &Directory) -> String {
-    let mut text = format!("port={PORT}\n");
+    // The host's `resolv.conf` may list a gateway, which dnsmasq recognises as itself only on its own port.
+    let mut text = format!("port={PORT}\ndns-loop-detect\n");
     for (name, network) in &directory.networks {
         let subnet = network.settings.subnet;
         let bridge = name.bridge();
