@@ -52,15 +52,17 @@ def show_plan(host: Host, system: str, status: Table) -> list[str]:
     if declared is None:
         print("no plan: the new system has no manifest", flush=True)
         return []
-    if not status.get("nodes"):
-        print(printable(f"no plan: no agent responds. The manifest declares {', '.join(declared) or 'no VM'}"), flush=True)
-        return []
-    # The deployment may be what restores the quorum, or brings the agent that can read this manifest.
-    plan = host.read("read the plan", f"blixard plan {shlex.quote(system + MANIFEST)} 2>&1 || "
-                                      "echo 'warning: the running agent cannot plan this manifest'")
-    print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
     current = read_vms(host, MANIFEST) or {}
-    removed = [vm["instance"] for vm in status["vms"] if is_removed(vm, declared) and has_data(vm, current)]
+    if status.get("nodes"):
+        # The deployment may be what restores the quorum, or brings the agent that can read this manifest.
+        plan = host.read("read the plan", f"blixard plan {shlex.quote(system + MANIFEST)} 2>&1 || "
+                                          "echo 'warning: the running agent cannot plan this manifest'")
+        print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
+        instances = status["vms"]
+    else:
+        print(printable(f"no plan: no agent responds. The manifest declares {', '.join(declared) or 'no VM'}"), flush=True)
+        instances = instances_of(current)
+    removed = [vm["instance"] for vm in instances if is_removed(vm, declared) and has_data(vm, current)]
     if removed:
         print(printable(f"warning: this removes VMs with data: {', '.join(removed)}. Their volumes are kept"), flush=True)
     return removed
@@ -74,6 +76,12 @@ def read_vms(host: Host, path: str) -> Table | None:
     except ValueError as error:
         raise Failure(f"{host.name}: {path} is not JSON: {error}; no host was switched",
                       "check services.blixard.manifestFile") from None
+
+
+def instances_of(vms: Table) -> list[Table]:
+    """Returns the instances of a manifest in the format of the status."""
+    return [{"instance": f"{name}-{replica}", "name": name, "replica": replica, "owner": "manifest", "volumesNode": None,
+             "diskMiB": vm.get("diskMiB")} for name, vm in vms.items() for replica in range(len(vm["runners"]))]
 
 
 def is_removed(vm: Table, declared: Table) -> bool:
