@@ -173,8 +173,9 @@ with subtest("a DNS flow that began without the redirect is removed"):
     beta.wait_until_fails(f"conntrack -G {flow}", timeout=MAX_WAIT)
 
 with subtest("a guest gets the real address of its host, and the other entries of /etc/hosts"):
-    alpha.succeed("dnsmasq --bind-interfaces --listen-address=192.168.1.1 --no-resolv --no-hosts --address=/own.example/192.0.2.1")
-    beta.succeed("printf '127.0.0.2 own.example\\n192.0.2.2 nas.own.example\\n' >> /etc/hosts", "resolvectl dns br0 192.168.1.1")
+    alpha.succeed("dnsmasq --bind-interfaces --listen-address=192.168.1.1 --no-resolv --address=/own.example/192.0.2.1")
+    beta.succeed("printf '127.0.0.2 own.example\\n192.0.2.2 nas.own.example\\n' >> /etc/hosts")
+    beta.succeed("resolvectl dns br0 192.168.1.1")
     beta.wait_until_succeeds("resolvectl query own.example | grep 127.0.0.2")
     for name, ip in (("own.example", "192.0.2.1"), ("nas.own.example", "192.0.2.2")):
         beta.wait_until_succeeds(app.inside(f"busybox nslookup -type=a {name} 10.80.0.1 | grep {ip}"))
