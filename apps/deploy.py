@@ -72,7 +72,7 @@ def deploy(hosts: list[Host], locks: Locks, arguments: argparse.Namespace) -> No
     if not arguments.dry_run:
         share_secret(hosts, may_create=not arguments.skip)
     systems = build_and_copy(hosts, is_dry_run=arguments.dry_run)
-    losses = {host: show_losses(host, system) for host, system in systems.items()}
+    losses = {host: show_losses(host, system, is_for_next_boot=arguments.boot) for host, system in systems.items()}
     member, status = find_member(hosts)
     listed = {host.name for host in hosts} | set(arguments.skip)
     for name in sorted({printable(node["name"]) for node in status.get("nodes", [])} - listed):

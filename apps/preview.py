@@ -16,7 +16,7 @@ BOOTED = "/run/booted-system"
 ACCEPTED = "/run/blixard-deploy.accepted"
 
 
-def show_losses(host: Host, system: str) -> list[str]:
+def show_losses(host: Host, system: str, *, is_for_next_boot: bool = False) -> list[str]:
     """Lists what the system lacks of the booted one. Returns the critical losses that nobody has accepted."""
     systems = parse_systems(host.read("compare its systems", script_file("systems.sh", BOOTED, system)))
     if not systems.booted["exists"]:
@@ -25,11 +25,12 @@ def show_losses(host: Host, system: str) -> list[str]:
     if not losses:
         return []
     accepted = host.read("read the accepted losses", f"[ ! -e {ACCEPTED} ] || cat {ACCEPTED}").splitlines()
+    critical = [loss for loss in losses if loss.is_critical or (loss.needs_login and is_for_next_boot)]
     host.say("unlike the booted system, the new one")
     for loss in losses:
-        label = "accepted" if loss.text in accepted else "critical" if loss.is_critical else "minor"
+        label = "accepted" if loss.text in accepted else "critical" if loss in critical else "minor"
         print(printable(f"  {label + ':':9} {loss.text}"), flush=True)
-    return [loss.text for loss in losses if loss.is_critical and loss.text not in accepted]
+    return [loss.text for loss in critical if loss.text not in accepted]
 
 
 def refuse_losses(losses: dict[Host, list[str]], accepted_hosts: list[str]) -> None:

@@ -33,6 +33,12 @@ class Losses(PreviewTest):
     def losses(self):
         return preview.show_losses(self.host, self.new)
 
+    def test_one_lost_key_is_critical_only_if_no_login_follows(self):
+        self.write("booted/etc/ssh/authorized_keys.d/root", "ssh AAAA1\nssh AAAA2\n")
+        self.write("new/etc/ssh/authorized_keys.d/root", "ssh AAAA2\n")
+        self.assertEqual(self.losses(), [])
+        self.assertEqual(preview.show_losses(self.host, self.new, is_for_next_boot=True), ["lacks 1 of root's 2 SSH keys"])
+
     def archive(self, files, compressor):
         for name, text in files.items():
             self.write(name, text)

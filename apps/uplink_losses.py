@@ -192,4 +192,4 @@ def login_losses(systems: Systems, port: str) -> Iterator[Loss]:
         yield Loss(f"does not admit root over SSH on port {port}")
     old = keys(systems.booted)
     if lost := old - keys(systems.new) - keys(systems.host):
-        yield Loss(f"lacks {len(lost)} of root's {len(old)} SSH keys", is_critical=lost == old)
+        yield Loss(f"lacks {len(lost)} of root's {len(old)} SSH keys", is_critical=lost == old, needs_login=True)
