@@ -196,11 +196,12 @@ fn placements_wait_for_a_host_that_is_slow_to_set_up_a_new_network() {
 #[test]
 fn replicas_spread_although_a_deployment_gives_hosts_their_tunnels_one_by_one() {
     let mut fixture = Fixture::of_nodes(3);
-    fixture.index += 600;
+    fixture.pass_time(600);
     offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 3));
     for node in 1..=3 {
         fixture.propose(registration(node, 0, &[]));
-        fixture.run_after(10);
+        fixture.pass_time(10);
+        fixture.run_after(0);
         assert_eq!(fixture.state.placed_on(NodeId(node)).count(), 1);
     }
 }
@@ -210,7 +211,7 @@ fn more_replicas_do_not_wait_for_a_host_that_has_long_lacked_a_tunnel() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.propose(registration(1, 0, &[]));
     declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
-    fixture.run_after(600);
+    fixture.pass_time(600);
     offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 2));
     fixture.run_after(2);
     assert_eq!(fixture.node_of("web-1"), Some(1));
