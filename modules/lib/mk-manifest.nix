@@ -56,7 +56,6 @@ if failed == [ ] then
         bridgedVms
         claims
         firewalls
-        interfaces
         needs
         privateNetworks
         renamedInterfaces

@@ -1,1 +1,0 @@
-/nix/store/bash/bin/bash /nix/store/saved-files.sh save /etc/key

@@ -1,1 +1,0 @@
-/opt/blixard/bin/blixard switching --config /etc/blixard/config.toml || true

@@ -1,1 +1,0 @@
-nix-env --profile /nix/var/nix/profiles/system --delete-generations +5
