@@ -55,6 +55,9 @@ class BlockLayers:
                 self.findings.warn(f"the deployment does not keep this line of mdadm.conf: {line}")
             else:
                 lines.append(line)
+        # mdmonitor.service fails if it has lost its only recipient.
+        if "PROGRAM" in self.sections["mdadm"] and not any(line.startswith(("MAILADDR", "PROGRAM")) for line in lines):
+            lines.append("MAILADDR root")
         # The names of arrays depend on the host name, which site.nix may change.
         if not any(line.upper().startswith("HOMEHOST") for line in lines):
             lines.append(f"HOMEHOST {self.sections['host-name']}")

@@ -57,12 +57,14 @@ def boot_losses(systems: Systems) -> Iterator[Loss]:
     yield from mount_losses(systems)
     yield from impossible_mounts(systems)
     yield from parameter_losses(systems)
+    yield from driver_losses(systems)
     yield from loader_losses(systems)
     if systems.booted["initrd-unreadable"] or systems.new["initrd-unreadable"]:
         yield Loss("may lack RAID, LUKS or drivers: the host cannot unpack an initrd with cpio and its compressor")
     else:
         yield from initrd_losses(systems)
         yield from encryption_losses(systems)
+        yield from blocked_unlocking(systems)
 
 
 def mounts(system: Texts) -> dict[str, Mount]:
@@ -98,6 +100,9 @@ def mount_losses(systems: Systems) -> Iterator[Loss]:
             else:
                 is_critical = bool(CRITICAL_OPTION.fullmatch(option)) and (is_needed or new.blocks_boot)
             yield Loss(f"mounts {point} without the option {option}", is_critical)
+        for option in sorted(new.options - old.options):
+            if option.startswith("subvol"):
+                yield Loss(f"mounts {point} with the new option {option}", is_needed or new.blocks_boot)
     units = set(systems.booted["mount-units"].splitlines()) - set(systems.new["mount-units"].splitlines())
     for point in sorted(units - set(kept)):
         yield Loss(f"does not mount {point}", is_system_directory(point))
@@ -173,6 +178,20 @@ def modules(files: str) -> set[str]:
     return {path.rpartition("/")[2].partition(".")[0].replace("-", "_") for path in files.split() if ".ko" in path}
 
 
+def kernel_series(system: Texts) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", system["kernel"])[:2]]
+
+
+def driver_losses(systems: Systems) -> Iterator[Loss]:
+    used = set((systems.host["disk-drivers"] + " " + systems.host["card-drivers"]).split())
+    # A newer kernel may have renamed one of its own drivers.
+    if kernel_series(systems.new) > kernel_series(systems.booted):
+        used &= set(systems.host["external-drivers"].split())
+    dropped = modules(systems.booted["modules"]) - modules(systems.new["modules"]) - modules(systems.new["built-in"])
+    for driver in sorted(dropped & used):
+        yield Loss(f"lacks the driver {driver} (boot.kernelPackages or boot.extraModulePackages)")
+
+
 def initrd_losses(systems: Systems) -> Iterator[Loss]:
     def has(system: Texts, pattern: str) -> bool:
         return bool(re.search(pattern, system["initrd-files"] + system["stage-1"] + system["kernel-params"], re.MULTILINE))
@@ -196,6 +215,7 @@ def initrd_losses(systems: Systems) -> Iterator[Loss]:
         if is_used and has(systems.booted, pattern) and not has(systems.new, pattern):
             yield Loss(f"has an initrd without {name}")
     used = (systems.host["disk-drivers"] + (systems.host["card-drivers"] if needs_network else "")).split()
+    used += systems.host["layer-drivers"].split()
     dropped = modules(systems.booted["initrd-files"]) - modules(systems.new["initrd-files"])
     # A driver that is no module of the new kernel has been renamed or built in.
     for driver in sorted(dropped & set(used) & modules(systems.new["modules"])):
@@ -220,6 +240,21 @@ def early_encrypted(system: Texts) -> list[Encrypted]:
         commands[name, device] = f"{commands.get((name, device), '')} {command}"
     scripted = [Encrypted(name, device, unlocking(text)) for (name, device), text in commands.items()]
     return scripted + crypttab(system["initrd-crypttab"])
+
+
+def blocked_unlocking(systems: Systems) -> Iterator[Loss]:
+    """Finds what the new initrd would wait for, unlike the booted one."""
+    known = {systems.device(each.device) for each in early_encrypted(systems.booted)}
+    for each in early_encrypted(systems.new):
+        if (device := systems.device(each.device)) in known:
+            continue
+        if device.startswith("/dev/"):
+            yield Loss(f"opens {each.name} on {each.device}, but the host has no such device")
+        elif not each.unlocking:
+            yield Loss(f"waits at boot for the passphrase of {each.name}")
+    for path in sorted(set(systems.booted["initrd-secrets"].split()) - set(systems.new["initrd-secrets"].split())):
+        if path in systems.new["stage-1"] + systems.new["initrd-crypttab"]:
+            yield Loss(f"has an initrd without the key file {path} (boot.initrd.secrets)")
 
 
 def encryption_losses(systems: Systems) -> Iterator[Loss]:

@@ -18,12 +18,13 @@ from facts import is_of_another_machine
 from lock import Locks
 from outcome import errors_of, find_member, has_members, has_quorum, read_status, report, wait_for_status
 from preview import ask_about_removals, record_losses, refuse_losses, show_losses, show_plan
-from remote import Failure, Host, Unreachable, nix, printable, read_hosts, run_app, shared_connections
+from remote import Failure, Host, Unreachable, nix, printable, read_hosts, run_app, script_file, shared_connections
 from switch import cancel_reboot, switch
 
 # As in hosts/agent.nix.
 SECRET = "/var/lib/secrets/blixard"
 FSTAB = "/etc/fstab"
+GC_ROOT = "/nix/var/nix/gcroots/blixard-deploy"
 
 
 def main() -> None:
@@ -70,8 +71,8 @@ def deploy(hosts: list[Host], locks: Locks, arguments: argparse.Namespace) -> No
         check_survey(host)
     if not arguments.dry_run:
         share_secret(hosts, may_create=not arguments.skip)
-    systems = build_and_copy(hosts)
-    losses = {host: show_losses(host, system) for host, system in systems.items()}
+    systems = build_and_copy(hosts, is_dry_run=arguments.dry_run)
+    losses = {host: show_losses(host, system, is_for_next_boot=arguments.boot) for host, system in systems.items()}
     member, status = find_member(hosts)
     listed = {host.name for host in hosts} | set(arguments.skip)
     for name in sorted({printable(node["name"]) for node in status.get("nodes", [])} - listed):
@@ -89,7 +90,7 @@ def deploy(hosts: list[Host], locks: Locks, arguments: argparse.Namespace) -> No
         report(hosts, errors_of(status), arguments.timeout)
 
 
-def build_and_copy(hosts: list[Host]) -> dict[Host, str]:
+def build_and_copy(hosts: list[Host], *, is_dry_run: bool) -> dict[Host, str]:
     """Returns the store path of each host's new system."""
     unbuilt = Failure("cannot build the hosts; none was switched", "fix the error above")
     (built,) = json.loads(nix(unbuilt, "build", ".#hosts", "--json", "--no-link"))
@@ -97,6 +98,9 @@ def build_and_copy(hosts: list[Host]) -> dict[Host, str]:
     # A host needs the new runners as soon as the first one has switched.
     for host, system in systems.items():
         host.say("copying its system")
+        # A dry run has no lock, so it would replace the root of a running deployment.
+        if not is_dry_run:
+            host.run("add a GC root", f"mkdir -p {Path(GC_ROOT).parent}; ln -sfn {shlex.quote(system)} {GC_ROOT}")
         uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", "check its free disk space")
         nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
     return systems
@@ -118,9 +122,7 @@ def install(systems: dict[Host, str], locks: Locks, *, is_for_next_boot: bool, t
                 if not is_active(switched, "blixard.service"):
                     raise agent_failure(switched, f"is not running, so the boot default of {host.name} is unchanged")
         locks.check(host)
-        path = shlex.quote(system)
-        host.run("make the system its boot default",
-                 f"nix-env --profile /nix/var/nix/profiles/system --set {path}; {path}/bin/switch-to-configuration boot")
+        host.run("make the system its boot default", script_file("boot_default.sh", system, GC_ROOT))
 
 
 def is_active(host: Host, unit: str) -> bool:

@@ -85,7 +85,7 @@ class Survey:
             if name.startswith(BLIXARD_INTERFACES):
                 continue
             if not addresses:
-                if _kind(link) in STACKED_KINDS:
+                if _kind(link) in ("bridge", *STACKED_KINDS):
                     self.findings.warn(f"the deployment does not keep the interface {name}")
                 continue
             routes = self._routes(name)
@@ -120,6 +120,10 @@ class Survey:
             })
         if not is_reproducible:
             return None
+        # networkd does not add a route until its source address exists.
+        sources = {route["PreferredSource"] for link in kept for route in link["routes"] if "PreferredSource" in route}
+        for source in sorted(sources - {one["Address"].partition("/")[0] for link in kept for one in link["addresses"]}):
+            self.findings.stop(f"a route has the source address {source}, which is not kept", "that address")
         if not any(link["isMain"] for link in kept):
             self.findings.warn(f"no interface has {self.address}; check that the other hosts reach it at that address")
         return kept

@@ -16,7 +16,7 @@ BOOTED = "/run/booted-system"
 ACCEPTED = "/run/blixard-deploy.accepted"
 
 
-def show_losses(host: Host, system: str) -> list[str]:
+def show_losses(host: Host, system: str, *, is_for_next_boot: bool = False) -> list[str]:
     """Lists what the system lacks of the booted one. Returns the critical losses that nobody has accepted."""
     systems = parse_systems(host.read("compare its systems", script_file("systems.sh", BOOTED, system)))
     if not systems.booted["exists"]:
@@ -25,11 +25,12 @@ def show_losses(host: Host, system: str) -> list[str]:
     if not losses:
         return []
     accepted = host.read("read the accepted losses", f"[ ! -e {ACCEPTED} ] || cat {ACCEPTED}").splitlines()
+    critical = [loss for loss in losses if loss.is_critical or (loss.needs_login and is_for_next_boot)]
     host.say("unlike the booted system, the new one")
     for loss in losses:
-        label = "accepted" if loss.text in accepted else "critical" if loss.is_critical else "minor"
+        label = "accepted" if loss.text in accepted else "critical" if loss in critical else "minor"
         print(printable(f"  {label + ':':9} {loss.text}"), flush=True)
-    return [loss.text for loss in losses if loss.is_critical and loss.text not in accepted]
+    return [loss.text for loss in critical if loss.text not in accepted]
 
 
 def refuse_losses(losses: dict[Host, list[str]], accepted_hosts: list[str]) -> None:
@@ -52,15 +53,17 @@ def show_plan(host: Host, system: str, status: Table) -> list[str]:
     if declared is None:
         print("no plan: the new system has no manifest", flush=True)
         return []
-    if not status.get("nodes"):
-        print(printable(f"no plan: no agent responds. The manifest declares {', '.join(declared) or 'no VM'}"), flush=True)
-        return []
-    # The deployment may be what restores the quorum, or brings the agent that can read this manifest.
-    plan = host.read("read the plan", f"blixard plan {shlex.quote(system + MANIFEST)} 2>&1 || "
-                                      "echo 'warning: the running agent cannot plan this manifest'")
-    print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
     current = read_vms(host, MANIFEST) or {}
-    removed = [vm["instance"] for vm in status["vms"] if is_removed(vm, declared) and has_data(vm, current)]
+    if status.get("nodes"):
+        # The deployment may be what restores the quorum, or brings the agent that can read this manifest.
+        plan = host.read("read the plan", f"blixard plan {shlex.quote(system + MANIFEST)} 2>&1 || "
+                                          "echo 'warning: the running agent cannot plan this manifest'")
+        print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
+        instances = status["vms"]
+    else:
+        print(printable(f"no plan: no agent responds. The manifest declares {', '.join(declared) or 'no VM'}"), flush=True)
+        instances = instances_of(current)
+    removed = [vm["instance"] for vm in instances if is_removed(vm, declared) and has_data(vm, current)]
     if removed:
         print(printable(f"warning: this removes VMs with data: {', '.join(removed)}. Their volumes are kept"), flush=True)
     return removed
@@ -74,6 +77,12 @@ def read_vms(host: Host, path: str) -> Table | None:
     except ValueError as error:
         raise Failure(f"{host.name}: {path} is not JSON: {error}; no host was switched",
                       "check services.blixard.manifestFile") from None
+
+
+def instances_of(vms: Table) -> list[Table]:
+    """Returns the instances of a manifest in the format of the status."""
+    return [{"instance": f"{name}-{replica}", "name": name, "replica": replica, "owner": "manifest", "volumesNode": None,
+             "diskMiB": vm.get("diskMiB")} for name, vm in vms.items() for replica in range(len(vm["runners"]))]
 
 
 def is_removed(vm: Table, declared: Table) -> bool:

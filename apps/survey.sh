@@ -1,7 +1,7 @@
 # shellcheck shell=sh
 # Prints what the survey reads from a host, in sections. It changes nothing.
 section() { printf '\n@@ %s\n' "$1"; }
-command -v nixos-generate-config > /dev/null || { echo "it does not run NixOS" >&2; exit 1; }
+command -v nixos-generate-config > /dev/null || { echo "it does not run NixOS, or lacks nixos-generate-config" >&2; exit 1; }
 
 system=/run/current-system
 units=/etc/systemd/system

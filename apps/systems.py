@@ -15,6 +15,8 @@ class Loss:
     text: str
     # Whether the host may need it to boot or to be reached.
     is_critical: bool = True
+    # Whether only the login after a switch shows that it is harmless.
+    needs_login: bool = False
 
 
 @dataclass(frozen=True)

@@ -47,6 +47,9 @@ describe_system() {
   show "$system/etc/crypttab" | emit crypttab
   show "$system/kernel-params" | emit kernel-params
   show "$system"/kernel-modules/lib/modules/*/modules.dep | sed 's/:.*//; s|.*/||' | emit modules
+  show "$system"/kernel-modules/lib/modules/*/modules.builtin | emit built-in
+  basename -a "$system"/kernel-modules/lib/modules/* | emit kernel
+  show "$system/append-initrd-secrets" | sed -n 's|.*/[.]initrd-secrets/\([^"]*\)".*|\1|p' | emit initrd-secrets
 
   switch=$system/bin/switch-to-configuration
   show "$switch" | grep -aE 'INSTALL_BOOTLOADER=|/[a-z0-9]{32}-(install-|systemd-boot|bootinstall)' | emit installer
@@ -60,7 +63,9 @@ describe_system() {
     if [ -f "$file" ]; then echo '[File]' && show "$file" "$file".d/*.conf; fi
   done | emit networkd
   show "$units"/network*.service "$units"/*-netdev.service "$units"/wireguard-*.service |
-    follow "unit-script-[^ \"']*" | grep -E '\bip ' | emit network-scripts
+    follow "unit-script-[^ \"']*" | grep -E '\b(ip|mode) ' | emit network-scripts
+  show "$system"/etc/systemd/network/*.link "$system/etc/udev/rules.d/99-local.rules" |
+    sed -nE 's/(^Name=|.*\bNAME:?=")([^"]*).*/\2/p' | emit link-names
   show "$system/etc/ssh/sshd_config" | emit sshd
   show "$system/etc/ssh/authorized_keys.d/root" | emit keys
 }
@@ -92,6 +97,9 @@ if [ $# != 0 ]; then stat -L -c '%t:%T %n' "$@" | emit devices; fi
 lsblk -nro TYPE 2> /dev/null | emit layers
 drivers /sys/block/*d[a-z]*/device /sys/block/mmcblk*/device /sys/class/nvme/*/device | emit disk-drivers
 drivers /sys/class/net/*/device | emit card-drivers
+show /proc/modules | awk '/^(dm_|raid[0-9]|bcache )/ && $3 > 0 { print $1 }' | emit layer-drivers
+grep -ls O /sys/module/*/taint | cut -d / -f 4 | emit external-drivers
+id -Gn | emit groups
 echo "${SSH_CONNECTION-}" | emit connection
 show /root/.ssh/authorized_keys | emit keys
 ip -json -details address | emit links

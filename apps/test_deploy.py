@@ -1,6 +1,7 @@
 """When a deployment stops before it reaches the next host."""
 
 import contextlib
+import io
 import unittest
 from dataclasses import dataclass
 from unittest import mock
@@ -32,6 +33,45 @@ class Surveys(LocalHostTest):
         deploy.check_survey(self.host)
         fstab.write_text("/dev/disk/by-uuid/usb-1 /usb ext4 ro 0 2\n")
         self.assertRaisesRegex(Failure, "lacks the disk usb-1", deploy.check_survey, self.host)
+
+
+class Generations(LocalHostTest):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        self.shell = f"sed 's|/nix/var/nix|{self.root}|g; s|/run/booted-system|{self.root}/booted|g' | sh -eu"
+        self.program("ssh", self.shell)
+        self.program("nix-env", 'ln -sfn "$4" "$2"')
+        for name in ["profiles", "gcroots", "booted"]:
+            (self.root / name).mkdir()
+        self.profile = self.root / "profiles/system"
+        self.profile.symlink_to("system-1-link")
+
+    def install(self, installer):
+        self.program("switch-to-configuration", installer)
+        deploy.install({self.host: str(self.root)}, mock.Mock(), is_for_next_boot=True, timeout=0)
+
+    def test_a_system_has_a_gc_root_from_its_copy_until_its_installation(self):
+        (self.root / "alpha").symlink_to(self.root)
+        self.program("nix", f"""[ $1 = build ] || exec test -L {self.root}/gcroots/*
+                                echo '[{{"outputs": {{"out": "{self.root}"}}}}]'""")
+        deploy.build_and_copy([self.host], is_dry_run=False)
+        self.install("")
+        self.assertEqual(list(self.root.glob("gcroots/*")), [])
+
+    def test_a_failed_boot_loader_leaves_the_current_generation(self):
+        self.assertRaisesRegex(Failure, "No space", self.install, "echo No space >&2; exit 1")
+        self.assertEqual(self.profile.readlink().name, "system-1-link")
+
+    def test_the_boot_loader_is_installed_although_the_connection_closes(self):
+        self.program("ssh", f"{self.shell} 2>&1 | true")
+        self.install(f"seq 100000 >&2 && touch {self.root}/installed")
+        self.assertTrue((self.root / "installed").exists())
+
+    def test_the_booted_system_gets_its_entry_without_a_switch(self):
+        self.install(f"test ! -e {self.root}/profiles/system-profiles")
+        self.write("etc/systemd/system/keep-booted-system.service", "[Unit]")
+        self.install(f"test {self.root}/profiles/system-profiles/booted -ef {self.root}/booted")
 
 
 class Switches(unittest.TestCase):

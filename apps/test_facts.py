@@ -92,6 +92,15 @@ class Facts(unittest.TestCase):
         self.assertIn("not keep the interface san", survey([main, link("san", kind="vlan")])[1])
         self.assertIn("gap: it routes by source", survey([main], rules="9:\tfrom 10.0.0.2 lookup 7")[1])
 
+    def test_a_bridge_without_an_address_is_not_dropped_in_silence(self):
+        links = [link("eth0", {"local": ADDRESS}), link("dmz", kind="bridge"), link("eth1", master="dmz")]
+        self.assertIn("not keep the interface dmz", survey(links)[1])
+
+    def test_a_route_does_not_wait_for_a_source_address_that_is_dropped(self):
+        links = [link("eth0", {"local": ADDRESS}), link("dummy0", {"local": "10.9.9.9"}, kind="dummy")]
+        routes = [{"dst": "default", "gateway": "10.0.0.1", "dev": "eth0", "prefsrc": "10.9.9.9"}]
+        self.assertRegex(survey(links, routes)[1], "gap: .*10.9.9.9")
+
     def test_a_bridge_may_have_containers_but_no_vlan_filter(self):
         bridge = link("br0", {"local": ADDRESS}, kind="bridge")
         links = [bridge, link("eth0", master="br0"), link("vb-a", kind="veth", master="br0")]

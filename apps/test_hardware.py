@@ -1,5 +1,6 @@
 """What the hardware file keeps, and where the survey stops."""
 
+import re
 import unittest
 
 from test_layouts import MDSTAT, ROOT, device, disk, encrypted, host, mirror, pool, surveyed
@@ -49,6 +50,11 @@ class Hardware(unittest.TestCase):
         disks = mirror(device("vault", "crypt", VOLUME), fstype="crypto_LUKS", uuid="12")
         module, _, _ = surveyed(host(ROOT, disks, mdstat=MDSTAT, mapper_targets="vg-a: linear"))
         self.assertRegex(module, '(?s)swraid.enable = true.*"vault".device = lib.mkDefault "/dev/disk/by-uuid/12"')
+
+    def test_the_raid_monitor_keeps_a_recipient(self):
+        for kept, expected in [("", "root"), ("MAILADDR ada\n", "ada")]:
+            module, _, _ = surveyed(host(ROOT, mirror(at="/"), mdstat=MDSTAT, mdadm=f"{kept}PROGRAM /nix/store/a/bin/true"))
+            self.assertEqual(re.findall(r"MAILADDR (\w+)", module), [expected])
 
     def test_the_storage_of_a_container_is_left_out(self):
         disks = [disk("sda", at="/"), disk("sdb", device("vg-c", "lvm", at="/var/lib/incus/c"))]

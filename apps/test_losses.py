@@ -1,5 +1,6 @@
 """Which differences between the booted and the new system are critical."""
 
+import itertools
 import json
 import unittest
 from collections import defaultdict
@@ -11,7 +12,7 @@ from uplink_losses import uplink_losses
 ADDRESS = {"addr_info": [{"local": "10.0.0.1"}]}
 CARD = {"ifname": "eth0", "address": "52:54:00:00:00:01"}
 HOST = {"connection": "10.0.0.9 1 10.0.0.1 22", "links": json.dumps([CARD | ADDRESS]), "layers": "disk raid1",
-        "routes4": '[{"dev": "eth0", "gateway": "10.0.0.254"}]', "disk-drivers": "virtio_blk",
+        "routes4": '[{"dev": "eth0", "gateway": "10.0.0.254"}]', "disk-drivers": "virtio_blk", "groups": "root",
         "devices": "8:1 /dev/sda1\n8:1 /dev/disk/by-uuid/AB\n8:2 /dev/sda2"}
 STATIC = "[Network]\nAddress=10.0.0.1/24\n[Route]\nGateway=10.0.0.254\n"
 
@@ -44,6 +45,7 @@ class Losses(unittest.TestCase):
             ("/dev/sda1 /media ext4\n/dev/sda2 none swap", "", None),
             ("/dev/sda1 / btrfs subvol=/root", "/dev/sda1 / btrfs subvol=root", None),
             ("/dev/sda1 / btrfs subvol=root", "/dev/sda1 / btrfs", "subvol"),
+            ("/dev/sda1 / btrfs subvol=root", "/dev/sda1 / btrfs subvol=root,subvol=other", "subvol=other"),
             ("pool/data /data zfs zfsutil", "pool/data /data zfs", "zfsutil"),
             ("none / tmpfs mode=755", "tmpfs / tmpfs", "mode=755"),
             ("/dev/sda1 /usb ext4 nofail", "/dev/sda1 /usb ext4", "nofail"),
@@ -89,8 +91,25 @@ class Losses(unittest.TestCase):
                                            ("root /dev/sda1", "other /dev/sda1", "as other")],
                        fstab="/dev/mapper/root / ext4")
 
+    def test_a_new_luks_device_must_not_block_the_boot(self):
+        self.check_key("initrd-crypttab", [("", "data /dev/sda2 -", "passphrase of data"),
+                                           ("", "data UUID=gone /key", "no such device"),
+                                           ("", "data /dev/sda2 - tpm2-device=auto", None)])
+
+    def test_the_drivers_of_lvm_volumes_count(self):
+        self.check({"initrd-files": "dm-raid.ko.xz"}, {"modules": "dm-raid.ko.xz"}, "dm_raid",
+                   **{"layer-drivers": "dm_raid"})
+
+    def test_only_a_newer_kernel_can_have_renamed_a_driver(self):
+        booted = {"modules": "r8125.ko", "kernel": "6.12.9"}
+        card = {"card-drivers": "r8125"}
+        self.check(booted, {"kernel": "6.18.1"}, None, **card)
+        self.check(booted, {"kernel": "6.18.1"}, "driver r8125", **card, **{"external-drivers": "r8125"})
+        self.check(booted, {"kernel": "6.6.80"}, "driver r8125", **card)
+        self.check(booted, {"kernel": "6.6.80", "built-in": "kernel/net/r8125.ko"}, None, **card)
+
     def test_addresses(self):
-        scripted = {"network-scripts": 'ip addr replace "10.0.0.1/24"\nip -4 route replace default via 10.0.0.254'}
+        scripted = {"network-scripts": 'ip addr replace "10.0.0.1/24" dev "eth0"\nip route add default via 10.0.0.254'}
         for booted in [scripted, {"units": "dhcpcd.service"}, {"units": "NetworkManager.service"}]:
             self.check(booted, networkd(f"PermanentMACAddress={CARD['address']}\n{STATIC}"), None)
             self.check(booted, networkd("Name=eth*\n[Network]\nBridge=br0\n", f"Name=br0\n{STATIC}"), None)
@@ -108,6 +127,31 @@ class Losses(unittest.TestCase):
         self.check({"units": "tailscaled.service"}, {}, "tailscaled", links=tunnel)
         self.check({"units": "tailscaled.service\niwd.service"}, {}, None)
         self.check({"units": "iwd.service"}, {}, "Wi-Fi", wireless="eth0")
+
+    def test_the_address_must_stay_connected_to_a_card(self):
+        def declared(card):
+            return networkd(f"Name={card}\n[Network]\nBridge=br0\n", f"Name=br0\n{STATIC}")
+
+        def scripted(card):
+            return {"network-scripts": f'ip link set dev "{card}" master "br0"\nip addr replace "10.0.0.1/24" dev "br0"'}
+
+        links = json.dumps([CARD | {"master": "br0"}, {"ifname": "br0", "linkinfo": {"info_kind": "bridge"}} | ADDRESS])
+        for booted, new in itertools.product([declared, scripted], repeat=2):
+            self.check(booted("eth0"), new("eth0"), None, links=links, routes4="")
+            self.check(booted("eth0"), new("eth9"), "address 10.0.0.1", links=links, routes4="")
+
+    def test_a_bond_keeps_its_mode(self):
+        bond = {"info_kind": "bond", "info_data": {"mode": "802.3ad"}}
+        links = json.dumps([{"ifname": "bond0", "linkinfo": bond} | ADDRESS])
+        booted = {"network-scripts": "ip link add name bond0 type bond\n mode 802.3ad"}
+        self.check(booted, networkd("[NetDev]\nKind=bond\n[Bond]\nMode=802.3ad\n"), None, links=links)
+        self.check(booted, networkd("[NetDev]\nKind=bond\n"), "mode 802.3ad", links=links)
+
+    def test_sshd_can_exclude_root_in_several_ways(self):
+        self.check_key("sshd", [("", "AllowUsers ada", "root"), ("", "AllowUsers ada root@10.*", None),
+                                ("", "AllowGroups wheel", "root"), ("", "DenyUsers r*", "root"),
+                                ("", "DenyUsers root@10.9.*", None),
+                                ("", "PermitRootLogin forced-commands-only", "root")], units="sshd.service")
 
     def test_logins(self):
         self.check_key("units", [("sshd.service", "sshd.socket", None), ("sshd.service", "", "port 22")])

@@ -33,6 +33,12 @@ class Losses(PreviewTest):
     def losses(self):
         return preview.show_losses(self.host, self.new)
 
+    def test_one_lost_key_is_critical_only_if_no_login_follows(self):
+        self.write("booted/etc/ssh/authorized_keys.d/root", "ssh AAAA1\nssh AAAA2\n")
+        self.write("new/etc/ssh/authorized_keys.d/root", "ssh AAAA2\n")
+        self.assertEqual(self.losses(), [])
+        self.assertEqual(preview.show_losses(self.host, self.new, is_for_next_boot=True), ["lacks 1 of root's 2 SSH keys"])
+
     def archive(self, files, compressor):
         for name, text in files.items():
             self.write(name, text)
@@ -48,6 +54,23 @@ class Losses(PreviewTest):
         for files, compressor in [(SCRIPTED, "gzip"), (SCRIPTED, "xz"), (SYSTEMD, "zstd"), (SYSTEMD, "cat")]:
             self.initrd("booted", files, compressor)
             self.assertEqual(self.losses(), ["does not open the LUKS device root on /dev/x"], compressor)
+
+    def test_a_key_file_must_stay_in_the_initrd(self):
+        for system in ["booted", "new"]:
+            self.initrd(system, {"init": "", f"{STORE}-initrd-crypttab": "root /dev/x /boot/key\n"}, "cat")
+        self.write("booted/append-initrd-secrets", 'cp -Lr /a "$tmp/.initrd-secrets//boot/key"\n'
+                                                   'cp -Lr /b "$tmp/.initrd-secrets//unused"')
+        self.assertEqual(self.losses(), ["has an initrd without the key file /boot/key (boot.initrd.secrets)"])
+
+    def test_a_card_keeps_a_custom_name_that_is_still_used(self):
+        for path, text in [("systemd/network/10-a.link", "[Link]\nName=eth0"),
+                           ("udev/rules.d/99-local.rules", 'A=="b", NAME="eth0"')]:
+            rule = self.write(f"booted/etc/{path}", text)
+            self.write("new/etc/systemd/network/a.network", "[Match]\nType=ether")
+            self.assertEqual(self.losses(), [])
+            self.write("new/etc/systemd/network/a.network", "[Match]\nName=eth0")
+            self.assertEqual(self.losses(), ["configures eth0, but gives no card that name"])
+            rule.unlink()
 
     def test_a_truncated_initrd_is_critical(self):
         self.initrd("booted", SYSTEMD, "gzip | head -c 60")
@@ -101,6 +124,11 @@ class Plans(PreviewTest):
                instance("web", volumes=None), instance("nas", volumes=None)]
         self.assertEqual(preview.show_plan(self.host, self.new, {"nodes": [{}], "vms": vms}), ["db-1", "mail-0", "nas-0"])
         self.assertIn("unknown field\nwarning", self.output.getvalue())
+
+    def test_removals_are_found_even_if_no_agent_responds(self):
+        vms = {"db": {"runners": ["one", "two"], "diskMiB": 1}, "web": {"runners": ["one"]}}
+        self.write("manifest.json", json.dumps({"vms": vms}))
+        self.assertEqual(preview.show_plan(self.host, self.new, {}), ["db-1"])
 
     def test_a_damaged_manifest_is_refused(self):
         self.manifest.write_text("{")

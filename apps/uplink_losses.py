@@ -89,9 +89,16 @@ def networks(system: Texts, links: list[Table]) -> str:
     return networks(system, links + [{"ifname": name} for name in upper]) if upper else found
 
 
+def scripts(system: Texts, links: list[Table]) -> str:
+    """Returns the network scripts, if they give one of these links an address, a master or an upper link."""
+    commands = re.findall(r".*\b(?:ip (?:-\S+ )*a\w*|master|add link) .*", system["network-scripts"])
+    names = {name for link in links for name in [link["ifname"], *link.get("altnames", [])]}
+    return system["network-scripts"] if names & set(re.findall(r"[\w.-]+", " ".join(commands))) else ""
+
+
 def is_static(system: Texts, address: str, links: list[Table]) -> bool:
     declared = " ".join(setting(networks(system, links), "(?:Address|Gateway)"))
-    for word in re.findall(r"[\w:.]+", f"{declared} {system['network-scripts']}"):
+    for word in re.findall(r"[\w:.]+", f"{declared} {scripts(system, links)}"):
         with contextlib.suppress(ValueError):
             if ipaddress.ip_address(word) == ipaddress.ip_address(address):
                 return True
@@ -106,6 +113,12 @@ def clients(system: Texts, links: list[Table]) -> set[str]:
 
 def is_lost(systems: Systems, address: str, link: Table, *, is_leased: bool) -> bool:
     links = with_lower_links({link["ifname"]}, json.loads(systems.host["links"]))
+    # A switch can leave the ports of a bond or a bridge in place, so only the next boot would show that it has none.
+    cards = [each for each in links if not kind_of(each)]
+    return any(is_lost_on(systems, address, start, is_leased=is_leased) for start in (links, cards) if start)
+
+
+def is_lost_on(systems: Systems, address: str, links: list[Table], *, is_leased: bool) -> bool:
     if is_static(systems.new, address, links):
         return False
     if is_static(systems.booted, address, links):
@@ -125,6 +138,10 @@ def creates(system: Texts, link: Table) -> bool:
         for text in system["networkd"].split("[File]\n"))
 
 
+def mentions(system: Texts, word: str) -> bool:
+    return word in re.findall(r"[\w.-]+", f"{system['networkd']} {system['network-scripts']}")
+
+
 def link_losses(systems: Systems, link: Table) -> Iterator[Loss]:
     name = link["ifname"]
     kind = kind_of(link)
@@ -132,6 +149,13 @@ def link_losses(systems: Systems, link: Table) -> Iterator[Loss]:
     is_missing = kind in ("bond", "vlan", "macvlan", "wireguard") and not creates(systems.new, link)
     if is_missing and (creates(systems.booted, link) or "NetworkManager.service" in dropped):
         yield Loss(f"does not create the {kind} link {name}")
+    elif kind == "bond":
+        mode = link["linkinfo"].get("info_data", {}).get("mode")
+        if mentions(systems.booted, mode) and not mentions(systems.new, mode):
+            yield Loss(f"does not give {name} the mode {mode}")
+    unnamed = set(systems.booted["link-names"].split()) - set(systems.new["link-names"].split())
+    if name in unnamed and mentions(systems.new, name):
+        yield Loss(f"configures {name}, but gives no card that name")
     if kind in ("tun", "wireguard"):
         for unit in sorted(filter(VPN_UNIT.fullmatch, dropped)):
             yield Loss(f"lacks {unit}, although the host is reached through {name}")
@@ -140,11 +164,22 @@ def link_losses(systems: Systems, link: Table) -> Iterator[Loss]:
         yield Loss(f"does not connect {name} to Wi-Fi")
 
 
-def admits_root(system: Texts, port: str) -> bool:
+def is_allowed(config: str, kind: str, names: list[str]) -> bool:
+    """Evaluates sshd's lists of "Users" or "Groups", and assumes that they admit the workstation's address."""
+    allowed = " ".join(re.findall(rf"(?im)^\s*Allow{kind} +(.*)", config)).split() or ["*"]
+    denied = " ".join(re.findall(rf"(?im)^\s*Deny{kind} +(.*)", config)).split()
+    return (any(fnmatchcase(name, each.partition("@")[0]) for name in names for each in allowed)
+            and not any(fnmatchcase(name, each) for name in names for each in denied))
+
+
+def admits_root(system: Texts, port: str, groups: list[str]) -> bool:
     general = re.split(r"(?im)^\s*Match ", system["sshd"])[0]
     ports = re.findall(r"(?im)^\s*(?:Port +|ListenAddress +\S+:)(\d+)$", general) or ["22"]
     permissions = set(re.findall(r"(?im)^\s*PermitRootLogin +(\S+)", system["sshd"]))
-    return bool({"sshd.service", "sshd.socket"} & set(system["units"].split())) and port in ports and permissions != {"no"}
+    if permissions and permissions <= {"no", "forced-commands-only"}:
+        return False
+    is_listening = bool({"sshd.service", "sshd.socket"} & set(system["units"].split())) and port in ports
+    return is_listening and is_allowed(general, "Users", ["root"]) and is_allowed(general, "Groups", groups)
 
 
 def keys(texts: Texts) -> set[str]:
@@ -152,8 +187,9 @@ def keys(texts: Texts) -> set[str]:
 
 
 def login_losses(systems: Systems, port: str) -> Iterator[Loss]:
-    if admits_root(systems.booted, port) and not admits_root(systems.new, port):
+    groups = systems.host["groups"].split()
+    if admits_root(systems.booted, port, groups) and not admits_root(systems.new, port, groups):
         yield Loss(f"does not admit root over SSH on port {port}")
     old = keys(systems.booted)
     if lost := old - keys(systems.new) - keys(systems.host):
-        yield Loss(f"lacks {len(lost)} of root's {len(old)} SSH keys", is_critical=lost == old)
+        yield Loss(f"lacks {len(lost)} of root's {len(old)} SSH keys", is_critical=lost == old, needs_login=True)

@@ -12,6 +12,7 @@
     ./cluster/conflicts.nix
     ./host/directory-shares.nix
     ./host/disabled.nix
+    ./host/dns.nix
     ./host/firewall-reload.nix
     ./host/firewall.nix
     ./cluster/firewalls.nix
@@ -39,9 +40,11 @@
     ./cluster/tasks.nix
     ./host/tunnel.nix
     ./host/units.nix
+    ./host/unmanaged-links.nix
     ./host/usb.nix
     ./host/vm-files.nix
     ./cluster/vms.nix
+    ./host/volatile-data.nix
     ./cluster/warnings.nix
     ./monitoring/notifications.nix
     ./monitoring/watching.nix

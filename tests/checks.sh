@@ -133,8 +133,9 @@ static_checks() {
   check "unit tests of the rig" python3 -m unittest discover --start-directory tests/rig
   if (need shellcheck=shellcheck); then
     check "lint of scripts in apps" shellcheck apps/*.sh
+    check "lint of scripts in modules" "$here/lib/lint_scripts"
   else
-    skip "lint of scripts in apps" "shellcheck cannot be installed here"
+    skip "lint of scripts in apps and modules" "shellcheck cannot be installed here"
   fi
   if install_python_tools; then
     check "lint of Python" "$python_tools/ruff" check --quiet

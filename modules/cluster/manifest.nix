@@ -32,6 +32,22 @@ let
       ;
     runners = map (runner: "${runner}") vm.runners;
   };
+  interfaces =
+    name: vm:
+    let
+      ofReplica =
+        k:
+        if vm.config != null then
+          (import ../guest/identity.nix { inherit lib; } name vm k).interfaces
+        else
+          lib.optionals (vm.image != null) (
+            (import ../image/devices.nix { inherit lib; }).interfaces name vm.image k
+          );
+    in
+    map (interface: {
+      inherit (interface) id type;
+      inherit (vm) host;
+    }) (lib.concatLists (lib.genList ofReplica (lib.length vm.runners)));
   renamedInterfaces =
     name: vm:
     lib.optionals (vm.config != null && vm.keepInterfaceNames == null) (
@@ -269,6 +285,18 @@ in
             filterAttrs (_: vm: lib.elem "default" (import ../lib/lans.nix { inherit lib; } vm)) cfg.vms
           );
       description = "The VMs that have a tap on their host's default bridge.";
+    };
+
+    rendered.interfaces = mkOption {
+      type = types.listOf types.attrs;
+      internal = true;
+      readOnly = true;
+      default =
+        if cfg.vms == null then
+          cfg.manifestFile.interfaces or [ ]
+        else
+          lib.concatLists (lib.mapAttrsToList interfaces cfg.vms);
+      description = "Each instance's interfaces: their type, their name on the host, and the host that the VM is pinned to.";
     };
 
     rendered.renamedInterfaces = mkOption {

@@ -7,6 +7,9 @@ let
   cfg = config.blixard.credentials;
   # The disk's first line, which identifies it to the guest.
   first = "blixard-credentials";
+  # Only the last directory needs the mode, and the addresses are split on purpose. Without strict checks, this comment
+  # would only change the runner, and so restart the VM at an upgrade.
+  lintExceptions = lib.optionalString config.systemd.services.blixard-credentials.enableStrictShellChecks "# shellcheck disable=SC2086,SC2174\n";
 in
 {
   options.blixard.credentials = lib.mkOption {
@@ -58,7 +61,7 @@ in
       };
       script = ''
         mkdir -p /run/credstore
-        for disk in /sys/block/vd*; do
+        ${lintExceptions}for disk in /sys/block/vd*; do
           disk=/dev/''${disk##*/}
           if [ "$(head -c ${toString (lib.stringLength first)} "$disk" | tr -d '\0')" = ${first} ]; then
             while read -r name value; do

@@ -1,4 +1,4 @@
-# A host's part in private networks: its firewall, its DNS and DHCP server, and what must leave their links alone.
+# A host's part in private networks: its tunnel and its firewall. dns.nix has their DNS and DHCP server.
 #
 # The tap service creates the links and their rules. Nothing here depends on a network's name, so a new network needs no switch.
 {
@@ -17,37 +17,21 @@ let
   inherit (cfg.tunnel) port;
 
   tunnel = "blixard0";
-  links = [
-    tunnel
-    (bridgeOf "*")
-    "bxv*"
-  ];
   # Of the probes and of VXLAN; see agent/core/src/network.rs.
   innerPorts = [
     7426
     7427
   ];
-  # The unit sees the files that the tap service writes here.
-  dnsFiles = "/run/blixard-dns-files";
+  # Port 53 is redirected to the other one, except by a package of 0.3.0; see agent/host/src/net/private/dns.rs.
+  dnsPorts = [
+    53
+    7428
+  ];
 
   # Without the rest of NixOS, there is no firewall to examine.
   isNixos = options ? boot;
   backend = firewall.backend or (if networking.nftables.enable then "nftables" else "iptables");
-  opensPort =
-    rules:
-    lib.elem port rules.allowedUDPPorts
-    || lib.any (range: range.from <= port && port <= range.to) rules.allowedUDPPortRanges;
-  mayBeOpen =
-    !firewall.enable
-    || lib.any opensPort ([ firewall ] ++ lib.attrValues firewall.interfaces)
-    || lib.remove "lo" firewall.trustedInterfaces != [ ]
-    || lib.hasInfix (toString port) (firewall.extraCommands + firewall.extraInputRules);
-  usesDhcpcd =
-    networking.dhcpcd.enable
-    && (
-      networking.useDHCP
-      || lib.any (interface: interface.useDHCP == true) (lib.attrValues networking.interfaces)
-    );
+  mayBeOpen = import ../lib/may-be-open.nix { inherit lib; } firewall port;
   isAlone = lib.length cfg.settings.cluster.servers == 1 && cfg.settings.node.address == null;
   hostAddresses = import ../lib/host-addresses.nix { inherit lib; } config;
   ofNetwork =
@@ -67,37 +51,20 @@ let
       optional
         (
           config.services.dnsmasq.enable
+          && config.services.dnsmasq.settings ? dhcp-range
           && !(
             config.services.dnsmasq.settings ? bind-interfaces
             || config.services.dnsmasq.settings ? bind-dynamic
           )
         )
         ''
-          services.dnsmasq listens on all addresses, so the DNS server of private networks cannot start.
+          services.dnsmasq serves DHCP on all addresses, so the DHCP server of private networks cannot start.
           Set bind-dynamic = true and its interfaces in services.dnsmasq.settings.
         ''
     ++ optional (lib.elem port innerPorts) ''
       UDP port ${toString port} is used within the tunnel.
       Set services.blixard.tunnel.port to another.
     '';
-
-  dnsOptions = [
-    "--conf-file=${dnsFiles}/dnsmasq.conf"
-    "--addn-hosts=${dnsFiles}/names"
-    "--dhcp-hostsfile=${dnsFiles}/leases"
-    "--pid-file=/run/blixard-dns/pid"
-    "--bind-interfaces"
-    "--except-interface=lo"
-    "--no-hosts"
-    "--dhcp-authoritative"
-    "--dhcp-lease-max=100000"
-    "--leasefile-ro"
-    # A guest must not choose a name.
-    "--dhcp-ignore-names"
-    # These two spare it CAP_NET_ADMIN and CAP_NET_RAW.
-    "--dhcp-broadcast"
-    "--no-ping"
-  ];
 in
 {
   options.services.blixard.tunnel = {
@@ -138,60 +105,14 @@ in
         interfaces = {
           ${tunnel}.allowedUDPPorts = innerPorts;
           ${bridgeOf (if backend == "iptables" then "+" else "*")} = {
-            allowedTCPPorts = [ 53 ];
-            allowedUDPPorts = [
-              53
-              67
-            ];
+            allowedTCPPorts = dnsPorts;
+            allowedUDPPorts = dnsPorts ++ [ 67 ];
           };
         };
         extraForwardRules = lib.mkIf (backend == "nftables") ''iifname "${bridgeOf "*"}" accept'';
       };
 
-      networking.dhcpcd.denyInterfaces = links;
-      networking.networkmanager.unmanaged = map (link: "interface-name:${link}") links;
-      systemd.network.networks."05-blixard-private" = {
-        matchConfig.Name = links;
-        linkConfig.Unmanaged = true;
-      };
-
-      # It lets this host resolve the names of instances. It would bypass a local resolver, and dhcpcd reaches it only through polkit.
-      services.resolved.enable = lib.mkIf (!networking.resolvconf.useLocalResolver) (lib.mkDefault true);
-      security.polkit.enable = lib.mkIf (config.services.resolved.enable && usesDhcpcd) (
-        lib.mkDefault true
-      );
-
       systemd.services.blixard-taps.path = [ pkgs.wireguard-tools ];
-      # The tap service starts it once the bridges exist.
-      systemd.services.blixard-dns = {
-        description = "DNS and DHCP server of Blixard's private networks";
-        # At shutdown, guests resolve names until they have left.
-        before = [ "blixard-drain.service" ];
-        stopIfChanged = false;
-        startLimitIntervalSec = 0;
-        serviceConfig = import ../lib/confined.nix // {
-          # It forks once it is listening.
-          Type = "forking";
-          PIDFile = "/run/blixard-dns/pid";
-          ExecStart = "${pkgs.dnsmasq}/bin/dnsmasq ${toString dnsOptions}";
-          Restart = "always";
-          RestartSec = "1s";
-          TimeoutSec = "10s";
-          DynamicUser = true;
-          RuntimeDirectory = "blixard-dns";
-          BindReadOnlyPaths = "/run/blixard/dns:${dnsFiles}";
-          AmbientCapabilities = [ "CAP_NET_BIND_SERVICE" ];
-          CapabilityBoundingSet = [ "CAP_NET_BIND_SERVICE" ];
-          RestrictAddressFamilies = [
-            "AF_INET"
-            "AF_INET6"
-            "AF_NETLINK"
-            "AF_UNIX"
-          ];
-          PrivateDevices = true;
-          SystemCallFilter = [ "@system-service" ];
-        };
-      };
     }
   );
 }

@@ -80,6 +80,8 @@ let
         "network.target"
         "systemd-modules-load.service"
       ];
+      # A switch would stop an instance whose drop-in disappears. An uninstall stops the slices, and so their instances.
+      unitConfig.X-StopOnRemoval = false;
       startLimitIntervalSec = 0;
       serviceConfig = confined // {
         Type = "notify";

@@ -56,6 +56,7 @@ if failed == [ ] then
         bridgedVms
         claims
         firewalls
+        interfaces
         needs
         privateNetworks
         renamedInterfaces

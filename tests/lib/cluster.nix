@@ -4,14 +4,17 @@
 # runners are placeholders. `carry` implements the difference.
 {
   lib,
-  # cluster's `vms` and `settings` → the services.blixard options that declare them on a host
+  # cluster's `vms`, `networks` and `settings` → the services.blixard options that declare them on a host
   carry,
 }:
 {
   # <name> = module, which is merged into that host's.
   hosts,
   # <name> = { replicas ? 1; … }: other attributes are passed to services.blixard.vms.
+  # With `fromTemplate = true`, they apply only to the rig, and NixOS runs the VM of hosts/web.nix.
   vms ? { },
+  # services.blixard.networks
+  networks ? { },
   # services.blixard.cluster
   settings ? { },
   # The hosts in cluster.servers.
@@ -27,7 +30,7 @@ lib.mapAttrs (name: host: {
   networking.hostName = name;
   # World-readable in the store, which is acceptable only in a test.
   environment.etc."blixard/cluster-secret".text = "a secret that every host of this test knows\n";
-  services.blixard = carry { inherit vms settings; } // {
+  services.blixard = carry { inherit networks vms settings; } // {
     enable = true;
     clusterSecretFile = lib.mkDefault "/etc/blixard/cluster-secret";
     settings = {

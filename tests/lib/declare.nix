@@ -1,8 +1,9 @@
 # A scenario's VM declarations → services.blixard.vms, as real microvm.nix guests.
 { lib }:
-lib.mapAttrs (
-  name: spec:
-  lib.mkMerge [
+let
+  template = import ../../hosts/web.nix { blixard.nixosModules.guest = ../../modules/guest.nix; };
+  templateGuest = name: [ template.services.blixard.vms.${name} ];
+  testGuest = name: spec: [
     # A scenario's sizes are those of the rig's guests. These guests declare their own.
     (removeAttrs spec [
       "diskMiB"
@@ -10,12 +11,21 @@ lib.mapAttrs (
     ])
     (import ./workloads.nix).${name} or { }
     {
-      # Includes QEMU's cache of translated code.
-      memoryOverheadMiB = 512;
       config = import ./guest.nix {
         inherit name;
         replicas = spec.replicas or 1;
       };
     }
-  ]
+  ];
+  emulated = {
+    # Includes QEMU's cache of translated code.
+    memoryOverheadMiB = 512;
+    config = ./emulated.nix;
+  };
+in
+lib.mapAttrs (
+  name: spec:
+  lib.mkMerge (
+    [ emulated ] ++ (if spec.fromTemplate or false then templateGuest name else testGuest name spec)
+  )
 )

@@ -18,21 +18,23 @@ let
   # Guests are slow to evaluate, so scenarios with the same VMs share a manifest.
   key =
     {
+      networks ? { },
       vms ? { },
       settings ? { },
       ...
     }:
-    builtins.toJSON { inherit vms settings; };
+    builtins.toJSON { inherit networks vms settings; };
   manifests = lib.genAttrs (lib.unique (map (claim: describe claim key) claims)) (
     declared:
     let
-      inherit (builtins.fromJSON declared) vms settings;
+      inherit (builtins.fromJSON declared) networks vms settings;
     in
     mkManifest {
       modules = [
         {
           services.blixard.vms = import ./declare.nix { inherit lib; } vms;
           services.blixard.cluster = settings;
+          services.blixard.networks = networks;
         }
       ];
     }

@@ -14,6 +14,7 @@ in
 builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   firewall-reload = ./firewall-reload.nix;
   guest-module = ./guest-module.nix;
+  ordinary-hosts = ./ordinary-hosts.nix;
   private-networks = ./private-networks.nix;
   vm-firewalls = ./vm-firewalls.nix;
   services = ./services.nix;

@@ -31,21 +31,6 @@ in
         mac = "02:00:00:00:01:${lib.toLower (lib.toHexString first)}";
       }
     ];
-    # A nested guest, always emulated, even if KVM is available. The "microvm" machine type occasionally hangs without
-    # KVM.
-    cpu = "max";
-    qemu = {
-      package = pkgs.qemu_test;
-    }
-    // lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
-      machine = "q35";
-      machineOpts = {
-        accel = "tcg";
-        acpi = "on";
-        # The runner adds the keyboard controller that Ctrl-Alt-Del is sent to.
-        i8042 = "off";
-      };
-    };
   };
   networking.firewall.allowedTCPPorts = [ 80 ];
   services.getty.autologinUser = "root";

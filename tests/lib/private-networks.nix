@@ -124,15 +124,10 @@ let
           services.blixard.networks.inner.private.subnet = "10.81.1.0/24";
           systemd.network.networks.lan.addresses = [ { Address = "10.81.0.2/16"; } ];
           services.dnsmasq.enable = true;
+          services.dnsmasq.settings.dhcp-range = "10.0.0.100,10.0.0.200";
           boot.kernel.sysctl."net.ipv4.ip_forward" = 0;
         });
     testAFilteringHostIsAccepted = refuses [ ] withNftables;
-    testDhcpcdCanConfigureTheResolver = case true (
-      withNftables.services.resolved.enable && withNftables.security.polkit.enable
-    );
-    testALocalResolverStays =
-      case false
-        (nixos { services.unbound.enable = true; }).services.resolved.enable;
     testItForwardsForTheGuests = case true (
       withNftables.boot.kernel.sysctl."net.ipv4.conf.all.forwarding"
       && lib.hasInfix "bx-*" withNftables.networking.firewall.extraForwardRules

@@ -1,5 +1,5 @@
-# The data that tests/render writes: the module's units, each scenario's config and manifest, a host's defaults, and the
-# options page.
+# The data that tests/render writes: the module's units, each scenario's config and manifest, a host's defaults, the
+# template's firewall, the shell scripts and the options page.
 {
   nixpkgs ? <nixpkgs>,
   microvm ? <microvm>,
@@ -40,7 +40,7 @@ let
       memoryOverheadMiB = 256;
       kvm = false;
     }
-    // spec;
+    // removeAttrs spec [ "fromTemplate" ];
 
   standIn = {
     services.blixard = { inherit package; };
@@ -76,8 +76,13 @@ let
       cluster = import ./cluster.nix {
         inherit lib;
         carry =
-          { vms, settings }:
           {
+            networks,
+            vms,
+            settings,
+          }:
+          {
+            inherit networks;
             vms = lib.mapAttrs declare vms;
             cluster = settings;
           };
@@ -134,11 +139,18 @@ let
       modules = import (directories.${scenario} + "/nodes.nix") {
         cluster = import ./cluster.nix {
           inherit lib;
-          carry = { vms, settings }: {
-            microvm = toString microvm;
-            vms = import ./declare.nix { inherit lib; } vms;
-            cluster = settings;
-          };
+          carry =
+            {
+              networks,
+              vms,
+              settings,
+            }:
+            {
+              inherit networks;
+              microvm = toString microvm;
+              vms = import ./declare.nix { inherit lib; } vms;
+              cluster = settings;
+            };
         };
       };
       evaluated = lib.mapAttrsToList (
@@ -182,9 +194,35 @@ let
         inherit (lib.head vm.runners) files;
       }) host.services.blixard.vms;
     };
+
+  # NixOS's own firewall for a host of the tutorial. The rig's hosts have only nftables.
+  firewall =
+    lib.mapAttrsToList (_: table: "table ${table.family} ${table.name} {\n${table.content}\n}")
+      (nixos {
+        imports = [ hosts.getting_started_works_as_written.alpha ];
+        networking.nftables.enable = true;
+        networking.firewall.filterForward = true;
+        services.openssh.enable = true;
+      }).networking.nftables.tables;
 in
 {
   inherit imageVms;
+  firewall = lib.concatLines firewall;
+  scripts =
+    import ./scripts.nix {
+      inherit lib microvm;
+      nixos =
+        module:
+        nixos {
+          imports = [
+            byDefault
+            module
+          ];
+        };
+    }
+    // lib.mapAttrs' (
+      name: vm: lib.nameValuePair "image/${name}" vm.files."bin/microvm-run"
+    ) imageVms.vms;
   onNixos = lib.genAttrs (lib.importJSON ./on-nixos.json) onNixos;
   options = import ./options.nix { inherit lib pkgs; };
   units = common;

@@ -139,7 +139,9 @@ def run_script(scenario: str, file: Path, agent: Path) -> bool:
 
 def _run_on_hosts_of(scenario: str, title: str, file: Path, agent: Path) -> bool:
     rig = KvmRig(scenario, agent) if scenario in kvm_scenarios() else Rig.of(scenario, agent)
-    return _run(title, rig, [file], _names(rig, title))
+    # A scenario that also runs on NixOS keeps the steps that only the rig needs in rig.py.
+    preparation = TESTS.glob(f"scenarios/*/{scenario}/rig.py")
+    return _run(title, rig, [*preparation, file], _names(rig, title))
 
 
 def measure(part: str, agent: Path) -> bool:

@@ -14,11 +14,13 @@ from rendered_files import Table
 SHARED = "shared.sha256"
 SHARED_INPUTS = [
     "flake.lock",
+    "hosts/generations.nix",
     "modules/**/*.nix",
     "modules/image/*.sh",
     "tests/lib/alone.nix",
     "tests/lib/cluster.nix",
     "tests/lib/declare.nix",
+    "tests/lib/emulated.nix",
     "tests/lib/guest.nix",
     "tests/lib/host.nix",
     "tests/lib/image-vms.nix",
@@ -26,6 +28,7 @@ SHARED_INPUTS = [
     "tests/lib/options.nix",
     "tests/lib/rendered.nix",
     "tests/lib/scenarios.nix",
+    "tests/lib/scripts.nix",
     "tests/lib/workloads.nix",
     "tests/render",
     "tests/rig/programs.py",

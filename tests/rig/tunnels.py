@@ -1,11 +1,13 @@
 """Gives container hosts what NixOS provides for private networks: WireGuard, forwarding and systemd-resolved."""
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 from host import Host
 from image import put
 from machine import Machine
+from manifests import MANIFEST, amend
 from store import add_changed_runner, mac
 
 # The machine's kernel may lack WireGuard. The tap service adopts a link that exists.
@@ -47,8 +49,20 @@ def attached(hosts: Sequence[Machine], name: str, spec: dict[str, Any]) -> dict[
     """Does to a VM with prebuilt runners what `network = "backend"` does to a guest."""
     runners = []
     for replica, runner in enumerate(spec["runners"]):
-        tap = f"vm-{name}-{replica}"
-        lists = f"echo '#: {tap} bx-backend' > blixard-bridges; echo '#: {mac(tap[3:])} {tap}' > blixard-addresses"
+        lists = "; ".join(f"echo '{line}' > {file}" for file, line in _lists(f"{name}-{replica}").items())
         (changed,) = {add_changed_runner(host, runner, f"cd bin; {lists}") for host in hosts}
         runners.append(changed)
     return spec | {"runners": runners, "needs": ["network:backend"], "addresses": ["backend"]}
+
+
+def attach_declared(hosts: Sequence[Host], name: str) -> None:
+    """Like `attached`, for a VM of the manifest that the hosts will boot with. Its runners keep their store paths."""
+    amend(hosts, name, needs=["network:backend"], addresses=["backend"])
+    for host in hosts:
+        for replica, runner in enumerate(json.loads((host.root / MANIFEST).read_text())["vms"][name]["runners"]):
+            for file, line in _lists(f"{name}-{replica}").items():
+                put(host.directory / runner.lstrip("/") / "bin" / file, line + "\n")
+
+
+def _lists(instance: str) -> dict[str, str]:
+    return {"blixard-bridges": f"#: vm-{instance} bx-backend", "blixard-addresses": f"#: {mac(instance)} vm-{instance}"}

@@ -11,8 +11,7 @@
 //! The leader has other work, such as sending heartbeats. So a [`Pass`] over all unsettled items runs in slices, and
 //! each slice sees the effects of the previous ones.
 
-use placement::placing;
-use policy::spread;
+use policy::{reports, spread};
 
 use crate::command::Command;
 use crate::state::{Placement, State, TRANSIT_SINCE};
@@ -62,7 +61,7 @@ pub fn depends_on_time(state: &State, clock: Clock) -> bool {
         || state.held_instances(None).next().is_some()
         || state.failed_starts(None).next().is_some()
         || spread::is_due(state, clock)
-        || (state.unplaced_instances(None).next().is_some() && placing::may_await_reports(state, clock))
+        || (state.unplaced_instances(None).next().is_some() && reports::may_be_awaited(state, clock))
         || (state.unplaced_instances(None).next().is_some() && state.settings().scheduling.preemption)
         || (state.unplaced_instances(None).next().is_some() && spread::may_be_waiting(state, clock))
 }

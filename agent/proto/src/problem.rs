@@ -76,6 +76,7 @@ problem_codes! {
     PortFault = "port-fault", Error;
     RollingRebootHalted = "rolling-reboot-halted", Error;
     ManifestOutdated = "manifest-outdated", Error;
+    ManifestOverridden = "manifest-overridden", Notice;
     ManifestPending = "manifest-pending", Error;
     ManifestRefused = "manifest-refused", Error;
     UpgradeRequired = "upgrade-required", Error;

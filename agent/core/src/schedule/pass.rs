@@ -9,7 +9,7 @@ use super::placement::host_selection::{InfeasibleCache, Search};
 use super::placement::{batch, failed_starts, placing, start_order};
 use super::policy::reserve::Reserve;
 use super::policy::sweep::Sweep;
-use super::policy::{preemption, spread};
+use super::policy::{preemption, reports, spread};
 use super::{Clock, SLICE_BUDGET, floating};
 use crate::command::{Command, SchedulingDecision};
 use crate::state::{QueueOrder, State};
@@ -270,7 +270,7 @@ impl Pass {
     fn place_next(&mut self, slice: &mut Slice<'_>, after: Option<&(QueueOrder, InstanceId)>) -> Cursor {
         let state = slice.search.state;
         if after.is_none() {
-            if spread::awaits_networks(state, self.clock) {
+            if reports::delay_all_placements(state, self.clock) {
                 return Cursor::Standbys(None);
             }
             let waiting = state.unplaced_instances(None).map(|(order, id)| (order, id.clone()));

@@ -6,6 +6,7 @@ pub(super) mod new_cluster;
 pub(super) mod preemption;
 pub(super) mod rebalance;
 pub(super) mod relocation;
+pub(super) mod reports;
 pub(super) mod reserve;
 pub(super) mod spread;
 pub(super) mod sweep;

@@ -9,12 +9,21 @@ use crate::manifest::{Manifest, PrivateNetworks, Violation};
 use crate::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
 use crate::refusal::Refusal;
 use crate::service::ServiceDirectory;
-use crate::types::{HostSlot, Need, NetworkName, NodeId, Subnet, VmName};
+use crate::types::{HostSlot, Need, NetworkName, NodeId, Subnet, Timestamp, VmName};
 
 impl State {
     pub fn private_networks(&self) -> &PrivateNetworks {
         const NONE: &PrivateNetworks = &PrivateNetworks::new();
         self.manifest_outline().map_or(NONE, |manifest| &manifest.private_networks)
+    }
+
+    /// Returns since when the cluster has had a private network, as far back as manifests are kept in full.
+    pub(crate) fn private_networks_since(&self) -> Option<Timestamp> {
+        let times =
+            self.manifests.values().rev().map_while(|record| {
+                (!record.manifest.as_ref()?.inline.private_networks.is_empty()).then_some(record.at)
+            });
+        times.last()
     }
 
     pub fn tunnel(&self, node: NodeId) -> Option<&Tunnel> {

@@ -99,6 +99,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::UserDataIgnored
         | Code::HostDead
         | Code::LivenessPaused
+        | Code::ManifestOverridden
         | Code::SecretRotationReady
         | Code::SpoofingDetected
         | Code::TunnelFragments

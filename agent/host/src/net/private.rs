@@ -9,6 +9,7 @@
 mod dns;
 mod forwarding;
 mod links;
+mod own_names;
 mod rules;
 mod tunnel;
 
@@ -96,7 +97,11 @@ impl PrivateNetworks {
     pub fn sync(&mut self, directory: &Directory) -> io::Result<()> {
         let wanted = links::wanted(directory);
         links::remove_others(&wanted)?;
+        let had_rules = self.table.is_installed();
         self.table.sync(rules::table(directory))?;
+        if !had_rules {
+            dns::remove_stale_flows(directory);
+        }
         links::sync(&wanted)?;
         if let Some(tunnel) = self.tunnel.as_mut().filter(|_| !wanted.is_empty()) {
             tunnel.sync(directory)?;

@@ -86,6 +86,12 @@ with subtest("rollback goes back to the one before"):
     wait_until_gone(hosts, "db-0", ["web-0"])
     wait_for_health(alpha)
 
+with subtest("after a user's change, the restart of an agent raises only a notice"):
+    late.succeed("systemctl restart blixard.service")
+    wait_for_held([late.name])
+    wait_for_health(alpha)
+    assert "to undo it, run `blixard manifest accept" in alpha.succeed("blixard status -o wide")
+
 with subtest("the other VM never noticed"):
     assert process(web, "web-0") == untouched
     wait_for_answer(alpha, "web-0")

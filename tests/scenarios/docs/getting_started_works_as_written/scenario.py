@@ -1,6 +1,7 @@
 """Runs the commands of docs/tutorials/getting-started.md on a workstation and three hosts, and checks their output.
 
 The apps and SSH are real. Nix cannot build here, so a stand-in provides systems, which install what the module has rendered.
+That includes NixOS's firewall.
 tests/lib/check_install.py follows the first steps with the real Nix.
 """
 
@@ -9,6 +10,8 @@ import shutil
 import subprocess
 import sys
 
+import firewall
+import switching
 import tunnels
 from image import put
 from install import TESTS
@@ -38,9 +41,10 @@ NIXOS = {
 [ ! -e /run/fault ] || exec sh /run/fault
 cp --archive --no-clobber /srv/files/etc /srv/files/usr /
 ln -sf /usr/local/bin/blixard /usr/bin
+systemctl reset-failed
 systemctl daemon-reload
 systemctl start sockets.target multi-user.target
-""",
+""" + switching.REPORT_FAILED_UNITS,
 }
 SSH_SERVER = """[Service]
 ExecStartPre=-/usr/sbin/ip -batch /etc/unbridge
@@ -120,6 +124,11 @@ def logins(host):
     return host.succeed("journalctl --sync; journalctl -t dropbear").count("auth succeeded")
 
 
+def start_crash_loop(host, name):
+    host.succeed(f"systemd-run --collect --unit {name} -p Restart=always -p RestartSec=1h false")
+    host.wait_until_succeeds(f"systemctl show -P SubState {name} | grep -x auto-restart")
+
+
 def secrets():
     return [host.succeed(f"stat -c %a {SECRET}; cat {SECRET}") for host in hosts]
 
@@ -152,10 +161,13 @@ def follow(prose):
         wait_for("the failover", lambda: row(status(hosts[lost.number % 3])["vms"], "instance", "web-0"),
                  lambda vm: vm.get("state") == "running" and vm["node"] != lost.name)
         survivor = hosts[lost.number % 3]
+        start_crash_loop(survivor, "blixard-guest@sick-0")
         earlier = logins(survivor)
         code, said = run(f"nix run .#deploy -- --skip {lost.name}")
         assert code == 0 and said.index("plan for the cluster") < said.index("switching"), said
         assert logins(survivor) - earlier == 3
+        assert "the only failed units are those of VMs" in said, said
+        survivor.succeed("systemctl stop blixard-guest@sick-0")
         lost.start()
         lost.wait_for_open_port(22)
         lost = None
@@ -166,6 +178,7 @@ with subtest("three hosts without Blixard"):
         put(computer / "bin" / name, f"#!/bin/sh\nset -eu\n{script}", 0o755)
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", scratch / "key"], check=True)
     tunnels.prepare(hosts)
+    firewall.enable(hosts)
     for host in hosts:
         install_nixos(host)
     network.attach_rig()
@@ -199,6 +212,11 @@ for number, (prose, kind, text) in enumerate(zip(proses, kinds, texts, strict=Fa
         else:
             wanted = shape(texts[number + 1])
             wait_for(f"what the page says:\n{texts[number + 1]}", lambda: run(text)[1], lambda said: shape(said) == wanted)
+
+with subtest("the firewall drops connections to a port that no module opens"):
+    refused, timed_out = 7, 28
+    probe = "curl --silent --connect-timeout 2 http://192.168.1.1:81/"
+    assert [host.execute(probe)[0] for host in (alpha, beta)] == [refused, timed_out]
 
 with subtest("the survey has found the facts that the flake's checks use, and keeps an edited file"):
     found = json.loads((computer / "facts-alpha.json").read_text().replace("192.168.1.", "10.0.0."))
@@ -239,9 +257,10 @@ with subtest("no secret is replaced, a missing one is copied, and a failed switc
         host.succeed(f"mv {SECRET} /root/secret")
     assert "the cluster is running" in failure_of("nix run .#deploy")
     alpha.succeed(f"mv /root/secret {SECRET}")
-    alpha.succeed("echo 'echo a unit has failed; exit 4' > /run/fault")
+    start_crash_loop(alpha, "sick")
     said = failure_of("nix run .#deploy")
-    assert "alpha: the switch has failed" in said and "a unit has failed" in said and "beta: switching" not in said, said
+    assert "alpha: the switch has failed" in said and "units failed: sick.service" in said, said
+    assert "beta: switching" not in said, said
     assert secrets() == before
     alpha.fail("systemctl is-active blixard-deploy")
 

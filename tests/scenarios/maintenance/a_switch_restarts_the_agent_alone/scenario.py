@@ -3,68 +3,29 @@
 What NixOS's switch-to-configuration does is done here by its rules, to the units as the module writes them.
 """
 
+import switching
+
 hosts = [alpha, beta, gamma]
 UNITS = "/etc/systemd/system"
 # Of the profile `default`: how long a lease is, and how long everything may take to be dead after that.
 LEASE, KILL = 10, 5
-# Keys of [Unit] that make no difference to it.
-IGNORED = {
-    "X-Reload-Triggers", "Description", "Documentation", "OnFailure", "OnSuccess", "OnFailureJobMode", "IgnoreOnIsolate",
-    "StopWhenUnneeded", "RefuseManualStart", "RefuseManualStop", "AllowIsolate", "CollectMode", "SourcePath",
-}
-
-
-def parse(text):
-    """Section → key → values, as far as a switch looks at them."""
-    sections, section = {}, None
-    for line in text.splitlines():
-        if line.startswith("["):
-            section = sections.setdefault(line.strip("[]"), {})
-        elif "=" in line:
-            key, _, value = line.partition("=")
-            section.setdefault(key, []).append(value)
-    sections.pop("Install", None)
-    sections["Unit"] = {key: values for key, values in sections.get("Unit", {}).items() if key not in IGNORED}
-    return sections
-
-
-def says(sections, section, key, default):
-    values = sections.get(section, {}).get(key)
-    return values[-1] in ["1", "yes", "true", "on"] if values else default
-
-
-def decide(host, old, new):
-    """What is to be stopped and started, what restarted, and what is left alone, of the units that are active."""
-    listed = host.succeed("systemctl list-units --plain --no-legend --full --state=active,activating 'blixard*'")
-    stop, restart, skip = [], [], []
-    for unit in [line.split()[0] for line in listed.splitlines()]:
-        name, at, _ = unit.partition("@")
-        file = f"{name}@.service" if at else unit
-        if file not in old or parse(old[file]) == parse(new[file]) or unit.endswith(".slice"):
-            continue
-        to = parse(new[file])
-        if not says(to, "Service", "X-RestartIfChanged", True) or says(to, "Unit", "X-OnlyManualStart", False):
-            skip.append(unit)
-        elif not says(to, "Service", "X-StopIfChanged", True):
-            restart.append(unit)
-        else:
-            stop.append(unit)
-    return stop, restart, skip
 
 
 def switch(host, old, new):
     """What was left alone."""
-    stop, restart, skip = decide(host, old, new)
-    assert not stop, stop
+    listed = host.succeed("systemctl list-units --plain --no-legend --full --state=active,activating 'blixard*.service'")
+    plan = switching.plan([line.split()[0] for line in listed.splitlines()], old, new)
+    assert not plan.stop, plan
     # The disk watch service is active for a few seconds after each start of a VM.
-    resident = [unit for unit in restart if unit != "blixard-disk-watch.service"]
-    assert resident == ["blixard-consoles.service", "blixard-taps.service", "blixard.service"], restart
+    resident = [unit for unit in plan.restart if unit != "blixard-disk-watch.service"]
+    assert resident == ["blixard-consoles.service", "blixard-taps.service", "blixard.service"], plan
     for file, text in new.items():
         host.succeed(f"cat > {UNITS}/{file} <<'END'\n{text}\nEND")
     # The first is for a systemd that is new, too.
     host.succeed("systemctl daemon-reexec", "systemctl reset-failed", "systemctl daemon-reload")
-    host.succeed(f"systemctl restart {' '.join(restart)}", "systemctl start multi-user.target")
-    return skip
+    host.succeed(f"systemctl restart {' '.join(plan.restart)}", "systemctl start multi-user.target")
+    host.succeed(switching.REPORT_FAILED_UNITS)
+    return plan.skip
 
 
 def lives(host):
@@ -107,3 +68,9 @@ with subtest("the lease is kept by the new agent: the automatic VM outlives the 
     wait_for("the time of a lease and a kill to pass", lambda: uptime(alpha), lambda now: now > begun + LEASE + KILL)
     assert lives(alpha) == before
     observer.check()
+
+with subtest("an uninstall stops the VMs"):
+    listed = alpha.succeed("systemctl list-units --plain --no-legend --full --state=active 'blixard*'")
+    removal = switching.plan([line.split()[0] for line in listed.splitlines()], new, {})
+    alpha.succeed(f"systemctl stop {' '.join(removal.stop)}")
+    alpha.fail("systemctl is-active blixard-auto@web-0 blixard-vm@db-0")

@@ -158,6 +158,28 @@ with subtest("so do deleted files, routes and resolver settings, and a frozen DN
                                  " && timeout 2 ping -c 1 peer-0.front.internal")
     assert beta.succeed("cat /sys/class/net/bx-front/ifindex") == bridge
 
+with subtest("the host's own DNS server can listen on all addresses, and guests keep theirs"):
+    beta.succeed("systemctl stop systemd-resolved", "systemd-run --unit=own-dns --service-type=forking dnsmasq --no-resolv")
+    beta.succeed("systemctl restart blixard-dns")
+    lookup = f"busybox nslookup -type=a peer-0.front.internal 10.80.0.1 | grep {peer.ip}"
+    for command in (lookup, "socat -u /dev/null TCP:10.80.0.1:53"):
+        beta.wait_until_succeeds(command)
+        beta.wait_until_succeeds(app.inside(command))
+    beta.succeed("systemctl is-active own-dns", "systemctl stop own-dns", "systemctl start systemd-resolved")
+
+with subtest("a DNS flow that began without the redirect is removed"):
+    flow = "-p udp -s 10.80.0.99 -d 10.80.0.1 --sport 5300 --dport 53"
+    beta.succeed(f"conntrack -I {flow} -t 600", f"conntrack -G {flow}", "nft delete table inet blixard")
+    beta.wait_until_fails(f"conntrack -G {flow}", timeout=MAX_WAIT)
+
+with subtest("a guest gets the real address of its host, and the other entries of /etc/hosts"):
+    alpha.succeed("dnsmasq --bind-interfaces --listen-address=192.168.1.1 --no-resolv --address=/own.example/192.0.2.1")
+    beta.succeed("printf '127.0.0.2 own.example\\n192.0.2.2 nas.own.example\\n' >> /etc/hosts")
+    beta.succeed("resolvectl dns br0 192.168.1.1")
+    beta.wait_until_succeeds("resolvectl query own.example | grep 127.0.0.2")
+    for name, ip in (("own.example", "192.0.2.1"), ("nas.own.example", "192.0.2.2")):
+        beta.wait_until_succeeds(app.inside(f"busybox nslookup -type=a {name} 10.80.0.1 | grep {ip}"))
+
 with subtest("a subnet that a host uses is refused there, and a removed network leaves nothing behind"):
     beta.succeed("ip addr add 10.81.0.100/25 dev br0")
     wait_for("the overlap", lambda: wait_for_problem(alpha, "network-unavailable"), lambda seen: "10.81" in seen["message"])

@@ -25,6 +25,8 @@ with subtest("each host submits what is due, and it runs once"):
 with subtest("an occurrence that all hosts missed is run once afterwards"):
     for host in hosts:
         host.succeed("systemctl stop blixard-due-tick.timer")
+        # The timer may just have begun a submission.
+        host.wait_until_succeeds('[ -z "$(systemctl list-jobs --no-legend blixard-due-tick.service)" ]', timeout=MAX_WAIT)
     before = len(tasks(alpha))
     now = int(alpha.succeed("date +%s"))
     alpha.wait_until_succeeds(f"[ $(date +%s) -ge {now + 11} ]")

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::budget::{Budget, Readiness, Shortfall, readiness};
 use crate::command::{Command, RolloutStep};
 use crate::manifest::VmSpec;
-use crate::schedule::placement::placing;
+use crate::schedule::policy::reports;
 use crate::schedule::{Capacity, Clock, PlacementChange, may_change, stop_for};
 use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State, UpdateStart};
 use crate::types::{InstanceId, NodeId, StorePath, VmName};
@@ -223,7 +223,7 @@ impl<'a> Rollouts<'a> {
         let Some(placement) = &instance.placement else { return instance.final_exit(id, target).is_some() };
         // An instance whose change is blocked on its node keeps running, and status shows why. Do not wait for it.
         if let Some(PlacementChange::Blocked(unfit)) = capacity.change(self.state, id, placement, target) {
-            return !placing::may_end_soon(self.state, &unfit, self.clock);
+            return !reports::delay_move(self.state, &unfit, self.clock);
         }
         let has_finished = placement.is_finished() && !placement.stopping;
         placement.matches_spec(id, target)

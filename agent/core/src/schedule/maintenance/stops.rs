@@ -7,8 +7,8 @@ use super::drains;
 use crate::command::Command;
 use crate::manifest::VmSpec;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::{placing, standbys};
-use crate::schedule::policy::spread;
+use crate::schedule::placement::standbys;
+use crate::schedule::policy::{reports, spread};
 use crate::schedule::{Clock, PlacementChange, may_change, next, stop_for};
 use crate::state::{Placement, State};
 use crate::types::{InstanceId, NodeId, Resources, VmName};
@@ -65,7 +65,7 @@ impl<'a> Stops<'a> {
             _ if state.has_outlived_its_epoch(placement) => Some(unplace),
             _ if !state.is_alive(node) => None,
             _ if state.runner_user(id, &spec).is_some() => self.breaks_runner_cycle(state, id).then_some(unplace),
-            PlacementChange::Move(unfit) if placing::may_end_soon(state, &unfit, self.clock) => None,
+            PlacementChange::Move(unfit) if reports::delay_move(state, &unfit, self.clock) => None,
             PlacementChange::Move(unfit) if state.runs_everywhere(&id.vm) && !unfit.is_lack_of_capacity() => {
                 self.budget.take(id).is_ok().then_some(unplace)
             }

@@ -270,7 +270,7 @@ fn take(search: &mut Search<'_>, order: &[(&Placeable<'_>, NodeId)], clock: Opti
         let id = &one.waiting.id;
         search.select(id, *node, one.request.resources);
         let is_crowded = search.spread(&id.vm).on(*node) > 1;
-        if (is_crowded && placing::awaits_hosts(state, id, *node, clock))
+        if placing::awaits_hosts(state, id, *node, is_crowded, clock)
             || anchors(state, &id.vm).any(|anchor| postponed.contains(anchor))
         {
             postponed.insert(&id.vm);

@@ -15,8 +15,6 @@ use crate::types::{Availability, InstanceId, NodeId};
 
 /// How long after a host's boot a second replica waits for other hosts.
 pub(crate) const WAIT_MS: u64 = 30 * 1000;
-/// How long after a host's boot placements wait for its private networks. It usually needs well under a second.
-const NETWORKS_WAIT_MS: u64 = 5 * 1000;
 /// How long after its boot a host receives provisionally placed replicas.
 pub(crate) const WINDOW_MS: u64 = 60 * 60 * 1000;
 
@@ -33,17 +31,6 @@ pub(crate) fn awaits_other_hosts(state: &State, node: NodeId, clock: Clock) -> b
         is_away && !member.leaving && *id != node
     };
     has_booted_within(state, node, WAIT_MS, clock) && state.nodes().iter().any(is_returning)
-}
-
-/// Returns whether a host that has just booted is still setting up its private networks. The first to finish would get all
-/// of their instances. The other instances wait too, so that none overtakes a higher priority.
-pub(crate) fn awaits_networks(state: &State, clock: Clock) -> bool {
-    let is_setting_up = |node| {
-        has_booted_within(state, node, NETWORKS_WAIT_MS, clock)
-            && state.tunnel(node).is_some()
-            && !state.has_private_network(node)
-    };
-    !state.private_networks().is_empty() && state.alive_nodes().any(is_setting_up)
 }
 
 /// Returns whether a provisionally placed instance may still move.

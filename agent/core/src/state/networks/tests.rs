@@ -190,7 +190,31 @@ fn placements_wait_for_a_host_that_is_slow_to_set_up_a_new_network() {
     fixture.index += 600;
     offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 2));
     let decisions = |ms| crate::schedule::schedule(&fixture.state, crate::types::Timestamp(fixture.now().0 + ms)).len();
-    assert_eq!([3000, 5000].map(decisions), [0, 2]);
+    assert_eq!([3000, 5000, 60_000].map(decisions), [0, 1, 2]);
+}
+
+#[test]
+fn replicas_spread_although_a_deployment_gives_hosts_their_tunnels_one_by_one() {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.pass_time(600);
+    offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 3));
+    for node in 1..=3 {
+        fixture.propose(registration(node, 0, &[]));
+        fixture.pass_time(10);
+        fixture.run_after(0);
+        assert_eq!(fixture.state.placed_on(NodeId(node)).count(), 1);
+    }
+}
+
+#[test]
+fn more_replicas_do_not_wait_for_a_host_that_has_long_lacked_a_tunnel() {
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.propose(registration(1, 0, &[]));
+    declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
+    fixture.pass_time(600);
+    offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 2));
+    fixture.run_after(2);
+    assert_eq!(fixture.node_of("web-1"), Some(1));
 }
 
 #[test]

@@ -243,6 +243,12 @@ impl State {
         self.manifests.values().any(|record| record.hash == hash)
     }
 
+    /// Returns whether only users have applied manifests since the one with this hash. No host has declared a newer one.
+    pub fn was_overridden(&self, hash: Hash) -> bool {
+        let mut later = self.manifests.values().rev().take_while(|record| record.hash != hash);
+        self.was_applied(hash) && later.all(|record| matches!(record.from, ManifestOrigin::User(_)))
+    }
+
     /// Returns whether the manifest that was current at the log index `entry` is still current.
     fn is_current_since(&self, entry: u64) -> bool {
         self.manifests.keys().next_back().is_some_and(|current| *current <= entry)

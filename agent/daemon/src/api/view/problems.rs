@@ -119,12 +119,20 @@ fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
         let name = state.name_of(*node);
         let hash = pending.manifest.hash();
         let accept = format!("`blixard manifest accept {name}`");
+        if state.was_overridden(hash) {
+            return Problem::new(
+                ProblemCode::ManifestOverridden,
+                Subject::Host(&name),
+                format!("{name} declares a manifest that a user has since replaced"),
+                format!("to keep that change, add it to the hosts' configuration; to undo it, run {accept}"),
+            );
+        }
         if state.was_applied(hash) {
             return Problem::new(
                 ProblemCode::ManifestOutdated,
                 Subject::Host(&name),
                 format!("{name} declares an earlier manifest, which was not applied"),
-                format!("review it with `blixard manifest ls`, then switch {name} to the current configuration or run {accept}"),
+                format!("review it with `blixard manifest ls`, then switch {name} to the current configuration, or undo the later changes with {accept}"),
             );
         }
         let declaring = *offers.entry(hash).or_insert_with(|| state.hosts_offering(hash).count());

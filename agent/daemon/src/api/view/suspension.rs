@@ -17,7 +17,7 @@ const MAX_NAMED_INSTANCES: usize = 20;
 pub fn problem(host: &str, suspension: &proto::Suspension) -> Problem {
     if suspension.is_killed {
         let message = format!("{host} has lost its lease, and has killed its VMs with automatic failover");
-        let hint = "restore the network or the quorum; the VMs then restart";
+        let hint = "restore the host's agent, its network or the quorum; the VMs then restart";
         return Problem::new(ProblemCode::InstanceDown, Subject::Host(host), message, hint);
     }
     let instances = &suspension.instances;
@@ -29,7 +29,7 @@ pub fn problem(host: &str, suspension: &proto::Suspension) -> Problem {
         ProblemCode::InstancesSuspended,
         Subject::Host(host),
         format!("{host} has no lease, and has suspended {names} until {} at most", copy_date(suspension.until)),
-        "restore the network or the quorum; the VMs then resume, unless they have failed over",
+        "restore the host's agent, its network or the quorum; the VMs then resume, unless they have failed over",
     )
 }
 

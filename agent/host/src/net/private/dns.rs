@@ -11,11 +11,13 @@ use std::process::Command;
 use blixard_core::network::Directory;
 use blixard_sys::program::run_tool;
 
-use super::Applied;
+use super::{Applied, own_names};
 use crate::net::link;
 use crate::net::port::{Port, Segment};
 use crate::run_dir::{self, RunDir};
 
+/// The gateways' port 53 is redirected here, so that the host's own DNS server can listen on all addresses.
+pub const PORT: u16 = 7428;
 const UNIT: &str = "blixard-dns.service";
 /// systemd removes it when the unit stops.
 const PID_FILE: &str = "/run/blixard-dns/pid";
@@ -72,7 +74,7 @@ impl Dns {
         }
         self.names.sync(names(directory), |names| write(&self.folder, "names", names).and_then(|()| reload()))?;
         let config = config(directory);
-        self.config.sync(config.clone(), |config| {
+        self.config.sync(config.clone() + &own_names::config(), |config| {
             write(&self.folder, "dnsmasq.conf", config).and_then(|()| systemctl(&["restart"]))
         })?;
         // The guests do not depend on this.
@@ -88,10 +90,19 @@ impl Dns {
     }
 }
 
+/// Ends the flows that began without the redirect. A client that keeps its UDP socket would never get a response.
+pub fn remove_stale_flows(directory: &Directory) {
+    for network in directory.networks.values() {
+        let flows = format!("-p udp --orig-dst {} --dport 53 --reply-port-src 53", network.settings.subnet.gateway());
+        // It fails if there are none.
+        _ = run_tool(Command::new("conntrack").arg("-D").args(flows.split(' ')), "");
+    }
+}
+
 fn send_probe(server: Ipv4Addr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((server, 0))?;
     socket.set_nonblocking(true)?;
-    socket.send_to(PROBE, (server, 53))?;
+    socket.send_to(PROBE, (server, PORT))?;
     Ok(socket)
 }
 
@@ -116,7 +127,8 @@ fn write(folder: &Path, name: &str, text: &str) -> io::Result<()> {
 /// The unit has the options that do not depend on the networks. Leases never expire, because a migrated guest would
 /// ask its former host to renew them.
 fn config(directory: &Directory) -> String {
-    let mut text = String::new();
+    // The host's `resolv.conf` may list a gateway, which dnsmasq recognises as itself only on its own port.
+    let mut text = format!("port={PORT}\ndns-loop-detect\n");
     for (name, network) in &directory.networks {
         let subnet = network.settings.subnet;
         let bridge = name.bridge();

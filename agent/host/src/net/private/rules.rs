@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use blixard_core::network::{Directory, Network, VXLAN_PORT};
 use blixard_core::types::{AddressRange, HostSlot, NetworkName};
 
+use super::dns;
 use super::links::TUNNEL;
 use crate::net::nft;
 
@@ -21,7 +22,8 @@ pub fn table(directory: &Directory) -> String {
     let replicas = directory.services.by_vm.values().flat_map(|service| &service.replicas);
     text += &nft::set("replicas", "ipv4_addr", replicas.map(|replica| replica.ip).collect::<BTreeSet<_>>());
     text += &nft::set("services", "ipv4_addr", directory.services.internal_addresses());
-    // VXLAN listens on all interfaces, and would follow the default route while the tunnel is down.
+    // VXLAN listens on all interfaces, and would follow the default route while the tunnel is down. DNS is
+    // redirected before Docker can give it to a container that publishes port 53.
     _ = writeln!(
         text,
         "chain prerouting {{
@@ -33,6 +35,12 @@ pub fn table(directory: &Directory) -> String {
             type filter hook output priority raw;
             oifname {TUNNEL} notrack accept
             ip daddr {tunnel_subnet} oif != lo drop
+        }}
+        chain dns-of-guests {{
+            type nat hook prerouting priority -110;
+        }}
+        chain dns-of-host {{
+            type nat hook output priority -110;
         }}
         chain input {{
             type filter hook input priority filter;
@@ -67,10 +75,16 @@ fn of_network(name: &NetworkName, Network { settings, .. }: &Network, slot: Host
         "chain prerouting {{
             iifname {bridge} ip daddr {subnet} ip daddr != {{ {gateway}, {own} }} notrack
         }}
+        chain dns-of-guests {{
+            iifname {bridge} ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {gateway}:{dns_port}
+        }}
+        chain dns-of-host {{
+            ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {gateway}:{dns_port}
+        }}
         chain input {{
             iifname {bridge} ct state established, related accept
             iifname {bridge} ip protocol udp udp dport 67 accept
-            iifname {bridge} ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 accept
+            iifname {bridge} ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport {dns_port} accept
             iifname {bridge} ip daddr {subnet} icmp type echo-request accept
             iifname {bridge} drop
             ip daddr {subnet} drop
@@ -94,6 +108,7 @@ fn of_network(name: &NetworkName, Network { settings, .. }: &Network, slot: Host
             oifname {bridge} ct status dnat masquerade
         }}\n",
         gateway = subnet.gateway(),
+        dns_port = dns::PORT,
         own = subnet.host(slot),
         outside = if settings.nat { "accept" } else { "reject" },
     )

@@ -1,0 +1,1 @@
+/nix/store/bash/bin/bash /nix/store/saved-files.sh restore /etc/key

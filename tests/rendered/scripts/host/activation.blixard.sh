@@ -1,0 +1,1 @@
+/opt/blixard/bin/blixard switching --config /etc/blixard/config.toml || true

@@ -1,0 +1,14 @@
+set -eu
+[ -e /srv/files ] || { echo 'blixard: cannot start pinned-0: alpha has no /srv/files' >&2; exit 1; }
+[ -e /dev/sdb ] || { echo 'blixard: cannot start pinned-0: alpha has no /dev/sdb' >&2; exit 1; }
+[ -e /sys/bus/pci/devices/0000:01:00.0 ] || { echo 'blixard: cannot start pinned-0: alpha has no /sys/bus/pci/devices/0000:01:00.0' >&2; exit 1; }
+/nix/store/coreutils/bin/chown blixard-vm:kvm /dev/sdb
+/nix/store/systemd/bin/udevadm trigger --settle --subsystem-match=usb
+cd /sys/bus/pci/devices/0000:01:00.0
+echo vfio-pci > driver_override
+if [ ! driver -ef /sys/bus/pci/drivers/vfio-pci ]; then
+  [ ! -e driver ] || echo 0000:01:00.0 > driver/unbind
+  echo 0000:01:00.0 > /sys/bus/pci/drivers_probe
+fi
+group=$(/nix/store/coreutils/bin/readlink iommu_group)
+/nix/store/coreutils/bin/chown blixard-vm:kvm "/dev/vfio/${group##*/}"

@@ -1,0 +1,1 @@
+exec /nix/store/virtiofsd/bin/virtiofsd --shared-dir=/nix/store --thread-pool-size=`nproc` --cache=auto --posix-acl --xattr --inode-file-handles=never --readonly --fd=3 --sandbox=none --migration-on-error=guest-error

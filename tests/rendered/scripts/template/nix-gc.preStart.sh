@@ -1,0 +1,1 @@
+nix-env --profile /nix/var/nix/profiles/system --delete-generations +5
