@@ -13,8 +13,8 @@ use blixard_core::firewall::FirewallReport;
 use blixard_core::network::{Directory, Endpoint, PathFault, Tunnel};
 use blixard_core::service::ServiceReport;
 use blixard_core::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName, VmName};
-use blixard_host::net::bridge;
 use blixard_host::net::exchange::{self, Status};
+use blixard_host::net::facts::guests;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_proto::api::Problem;
 use blixard_sys::boot_time;
@@ -141,7 +141,7 @@ pub fn leave(run_dir: &RunDir) {
 fn keep_firewalls(run_dir: &RunDir, directory: &mut Directory, previous: &Directory, placed: &BTreeSet<VmName>) {
     let known = &previous.firewalls.policies;
     if known.keys().any(|vm| !directory.firewalls.policies.contains_key(vm)) {
-        let running = match bridge::installed(run_dir) {
+        let running = match guests::installed(run_dir) {
             Ok(installed) => installed.into_iter().map(|vm| vm.unit.instance.vm).collect(),
             Err(_) => known.keys().cloned().collect(),
         };

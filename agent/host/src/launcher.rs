@@ -58,8 +58,8 @@ use crate::files::fd_link;
 use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files, shares, socket_access};
 use crate::hypervisor::holds;
 use crate::import::seed;
+use crate::net;
 use crate::net::tap::Taps;
-use crate::net::{self, bridge};
 use crate::relay::{self, RelayError};
 use crate::requirements::access;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
@@ -114,7 +114,7 @@ pub enum LauncherCommand {
     /// End the hold of a backup (`ExecStopPost=`)
     EndHold { name: String },
     /// Run the tap service, which keeps the taps of running VMs attached to their bridges
-    Taps(bridge::Options),
+    Taps(net::service::Options),
     /// Run the console service, which serves the serial consoles of all VMs
     Consoles,
     /// Run the disk watch service, which detects full and failed disks, and resumes the guests that wait for them
@@ -201,7 +201,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
             parse_instance(name).and_then(|id| pause::pause(&run_dir, &id, holds::Hold::Backup))
         }
         LauncherCommand::EndHold { name } => parse_instance(name).map(|id| holds::backup::end(&run_dir, &id)),
-        LauncherCommand::Taps(options) => bridge::run(&run_dir, options).map_err(LauncherError::TapService),
+        LauncherCommand::Taps(options) => net::service::run(&run_dir, options).map_err(LauncherError::NetworkService),
         LauncherCommand::Consoles => service::run(&run_dir).map_err(LauncherError::Consoles),
         LauncherCommand::DiskWatch => disk_watch::run(&run_dir).map_err(LauncherError::DiskWatch),
         LauncherCommand::Mount { user, group, once, mount_point } => {

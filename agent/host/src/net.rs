@@ -1,21 +1,16 @@
-//! VM networking on the host: tap and macvtap devices, bridges, private networks, services, firewalls, anti-spoofing
-//! rules and announcements.
+//! VM networking on the host.
+//!
+//! The launcher creates a VM's [`tap`] and [`macvtap`] devices. The network [`service`] does the rest: it gathers
+//! [`facts`], computes a [`plan`] from them and the cluster's directory, and applies it.
 
-pub mod antispoof;
-pub mod bridge;
+mod apply;
 pub mod exchange;
-pub mod firewall;
-mod garp;
+pub mod facts;
 pub mod host_addresses;
-pub(crate) mod link;
+pub mod host_firewall;
+pub mod link;
 pub mod macvtap;
-mod mdns;
-mod nft;
-mod port;
-pub mod private;
-mod routes;
-pub mod ruleset;
-mod services;
+pub mod plan;
+pub mod service;
 pub mod start;
 pub mod tap;
-pub mod vm_firewall;

@@ -9,8 +9,8 @@ use std::path::Path;
 use blixard_core::types::Need;
 
 use crate::guest::usb;
-use crate::net::bridge::is_bridge;
 use crate::net::exchange::Status;
+use crate::net::link::is_bridge;
 use crate::run_dir::RunDir;
 use crate::shared_storage::monitor;
 

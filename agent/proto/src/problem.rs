@@ -119,6 +119,7 @@ problem_codes! {
     AddressConflict = "address-conflict", Error;
     HostAddressClaimed = "host-address-claimed", Error;
     SpoofingDetected = "spoofing-detected", Notice;
+    FirewallFlowsFull = "firewall-flows-full", Notice;
     AntiSpoofingFailed = "anti-spoofing-failed", Error;
     NetworkUnavailable = "network-unavailable", Error;
     TunnelBroken = "tunnel-broken", Error;

@@ -72,17 +72,23 @@ async fn read(mut stream: impl AsyncRead + Unpin, keep: Keep, kept: &mut Vec<u8>
 /// # Errors
 /// Fails unless the tool succeeds. The error quotes the command and its error output, on one line.
 pub fn run_tool(command: &mut Command, input: &str) -> io::Result<String> {
+    // A runtime cannot block within another one, which the caller's thread may have.
+    thread::scope(|scope| {
+        let worker = thread::Builder::new().spawn_scoped(scope, || run_tool_within(command, input, HANG_TIMEOUT))?;
+        worker.join().expect("running a program does not panic")
+    })
+}
+
+/// Like [`run_tool`] with another timeout, for a thread that has no async runtime.
+///
+/// # Errors
+/// See [`run_tool`].
+pub fn run_tool_within(command: &mut Command, input: &str, timeout: Duration) -> io::Result<String> {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     let command = mem::replace(command, Command::new(""));
-    // A runtime cannot block within another one, which the caller's thread may have.
-    let output = thread::scope(|scope| {
-        let worker = thread::Builder::new().spawn_scoped(scope, move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(run(command, input, Keep::All, HANG_TIMEOUT))
-        })?;
-        worker.join().expect("running a program does not panic")
-    });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let output = runtime.and_then(|runtime| runtime.block_on(run(command, input, Keep::All, timeout)));
     let output = output.map_err(|error| io::Error::new(error.kind(), format!("cannot run `{line}`: {error}")))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");

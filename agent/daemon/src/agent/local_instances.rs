@@ -11,8 +11,8 @@ use blixard_host::guest::display;
 use blixard_host::inventory::devices::{self, Bridge};
 use blixard_host::inventory::{self, persistence};
 use blixard_host::net::exchange;
-use blixard_host::net::firewall;
-use blixard_host::net::ruleset::{Families, Ruleset};
+use blixard_host::net::host_firewall;
+use blixard_host::net::host_firewall::listing::{Families, Ruleset};
 use blixard_host::nix::Archives;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
@@ -143,8 +143,8 @@ fn examine(
     let own = config.vms.bridge.clone();
     let sysctls = Path::new(devices::SYSCTLS);
     let run_dir = RunDir::new(&config.node.run_dir);
-    let mut taps = firewall::antispoof_taps(&run_dir);
-    let listing = firewall::ruleset(&run_dir);
+    let mut taps = host_firewall::antispoof_taps(&run_dir);
+    let listing = host_firewall::ruleset(&run_dir);
     let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
     taps.retain(|tap| !rules.has_antispoof_rules(tap));
     let network = proto::HostNetwork {
@@ -158,7 +158,7 @@ fn examine(
         let found = devices::bridge(classes, &name);
         let exists = found.is_some();
         let Bridge { up, mtu, uplinks, taps } = found.unwrap_or_default();
-        let calls = |tables| exists && firewall::calls_netfilter(classes, sysctls, &name, tables);
+        let calls = |tables| exists && host_firewall::calls_netfilter(classes, sysctls, &name, tables);
         let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
         proto::Bridge {
             exists,

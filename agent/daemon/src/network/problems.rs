@@ -2,28 +2,33 @@
 
 use blixard_core::network::Directory;
 use blixard_core::types::{NodeName, VmName};
-use blixard_host::net::antispoof::{Attempt, Forgery};
-use blixard_host::net::exchange::{NOT_RUNNING, ServiceFault, Status};
-use blixard_host::net::private::{is_forwarding_off, route_within};
+use blixard_host::net::exchange::{Attempt, Forgery, NOT_RUNNING, ServiceFault, Status, Unenforceable};
+use blixard_host::net::facts::{is_forwarding_off, routes};
 use blixard_host::net::tap::NO_BRIDGE;
-use blixard_host::net::vm_firewall::Unenforceable;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::boot_time;
 
 pub fn of(host: &NodeName, status: &Status, directory: &Directory) -> Vec<Problem> {
     let networks = directory.networks.iter().filter_map(|(name, network)| {
-        let (message, hint) = match status.network(name)? {
-            Err(cause) => (
+        let (message, hint) = match (status.network(name)?, &status.dns_error) {
+            (Err(cause), _) => (
                 format!("the private network {name} does not work on {host}: {cause}"),
+                format!("remove the cause; see `journalctl -u blixard-taps` on {host}"),
+            ),
+            (Ok(()), Some(cause)) => (
+                format!("the DNS and DHCP server of the private network {name} does not work on {host}: {cause}"),
                 format!("remove the cause; see `journalctl -u blixard-taps -u blixard-dns` on {host}"),
             ),
-            Ok(()) if network.settings.nat && is_forwarding_off(name) => (
+            (Ok(()), None) if network.settings.nat && is_forwarding_off(name) => (
                 format!("the private network {name} does not reach the outside from {host}: IPv4 forwarding is off"),
                 format!("run `sysctl net.ipv4.ip_forward=1` on {host}, and remove what has turned it off"),
             ),
-            Ok(()) => (
-                format!("the private network {name} overlaps {} of {host}", route_within(network.settings.subnet)?),
+            (Ok(()), None) => (
+                format!(
+                    "the private network {name} overlaps {} of {host}",
+                    routes::overlap(&routes::read(), network.settings.subnet)?
+                ),
                 format!("remove that route or its address, or change networks.{name}.private.subnet"),
             ),
         };
@@ -61,7 +66,15 @@ pub fn of_firewalls(host: &NodeName, status: &Status, error: Option<String>) -> 
         let message = format!("the firewall of {id} cannot be enforced: {gap}");
         Problem::new(code, Subject::Instance(&id.to_string()), message, Unenforceable::HINT.to_owned())
     });
-    of_host.into_iter().chain(gaps).collect()
+    let overflows = status.firewalls.overflowing.iter().map(|vm| {
+        let message =
+            format!("{vm} has more UDP flows on {host} than its firewall tracks, so responses may be dropped");
+        let hint =
+            format!("add a rule that allows the responses to vms.{vm}.firewall, or stop the source of the flows");
+        let problem = Problem::new(ProblemCode::FirewallFlowsFull, Subject::Host(host.as_str()), message, hint);
+        Problem { resource: vm.to_string(), ..problem }
+    });
+    of_host.into_iter().chain(gaps).chain(overflows).collect()
 }
 
 fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
@@ -76,7 +89,7 @@ fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
         ServiceFault::Unresponsive(replica) => (
             format!("the ready replica at {replica} does not respond"),
             format!(
-                "open that port in the guest's firewall; if it is open, run `blixard doctor`, and check the path from {host}"
+                "check that the guest serves that port and opens it in its firewall; then run `blixard doctor`, and check the path from {host}"
             ),
         ),
         ServiceFault::PortInUse(port) => (

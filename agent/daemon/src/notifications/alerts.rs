@@ -102,6 +102,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::ManifestOverridden
         | Code::SecretRotationReady
         | Code::SpoofingDetected
+        | Code::FirewallFlowsFull
         | Code::TunnelFragments
         | Code::VolumeSizeMismatch => Class::Ignored,
         Code::FailoverWithoutHost

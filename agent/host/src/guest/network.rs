@@ -12,8 +12,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::TcpStream;
 
 use crate::guest::exec::GuestStream;
+use crate::net::facts::{guests, links};
 use crate::net::link::link_local_address;
-use crate::net::{bridge, private};
 use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -73,7 +73,7 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
         vm.ips().into_iter().chain(Runner::of(&vm.runner).static_addresses()).map(|ip| SocketAddr::new(ip, 0));
     // A private network drops all other addresses, so a refused check would wait for them until its timeout.
     let on_lans: Vec<_> =
-        bridge::taps(vm).into_iter().filter(|tap| !private::is_own(&format!("{tap}/master"))).collect();
+        guests::taps(vm).names().iter().filter(|tap| !links::is_private(&format!("{tap}/master"))).cloned().collect();
     assigned.chain(discover_addresses(&on_lans, Path::new(SYS_CLASS_NET))).collect()
 }
 
@@ -90,7 +90,7 @@ pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, ConnectError
     match connect_any(addresses).await {
         Some((_, Ok(connected))) => Ok(Box::new(connected)),
         Some((at, Err(source))) => Err(ConnectError::NoPort { instance, at, source }),
-        None if bridge::taps(vm).is_empty() => Err(ConnectError::NoTap { instance }),
+        None if guests::taps(vm).names().is_empty() => Err(ConnectError::NoTap { instance }),
         None => Err(ConnectError::NoAddress { instance }),
     }
 }
@@ -118,7 +118,7 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> Option<(SocketAddr, io::Resu
 
 /// Returns the bytes that a guest has received and sent, or `None` if it has no tap.
 pub fn traffic(vm: &VmUnit) -> (Option<u64>, Option<u64>) {
-    let taps = bridge::taps(vm);
+    let taps = guests::taps(vm).names().to_vec();
     let sum = |counter: &str| -> Option<u64> {
         let of = |tap: &String| {
             fs::read_to_string(format!("{SYS_CLASS_NET}/{tap}/statistics/{counter}")).ok()?.trim().parse::<u64>().ok()

@@ -11,7 +11,7 @@ use super::devices::DeviceError;
 use super::unit_template;
 use crate::account::AccountError;
 use crate::fence::FenceClientError;
-use crate::net::bridge;
+use crate::net::service::NetworkServiceError;
 use crate::net::tap::TapError;
 use crate::relay::RelayError;
 use crate::run_dir::FileError;
@@ -96,7 +96,7 @@ pub enum LauncherError {
     )]
     NoRunner { program: PathBuf, source: io::Error },
     #[error(transparent)]
-    TapService(bridge::TapServiceError),
+    NetworkService(NetworkServiceError),
     #[error("cannot record the output of a task")]
     TaskOutput(#[source] io::Error),
     #[error("cannot capture the output of {task}")]

@@ -1,19 +1,18 @@
-//! The two files through which the agent and the tap service communicate. Either works while the other is down.
+//! The files through which the agent and the tap service communicate. Either works while the other is down.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blixard_core::firewall::Counter;
 use blixard_core::manifest::PublishedPort;
 use blixard_core::network::{Directory, Endpoint};
 use blixard_core::service::ServiceReport;
-use blixard_core::types::{BootTime, NetworkName, VmName};
+use blixard_core::types::{BootTime, Hash, InstanceId, NetworkName, VmName};
 use blixard_sys::boot_time;
 use serde::{Deserialize, Serialize};
 
-use super::antispoof::Attempt;
-use super::vm_firewall::FirewallStatus;
 use crate::run_dir::{self, FileError, RunDir};
 
 /// How often the tap service looks for what causes no event, and renews its status.
@@ -21,6 +20,9 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The age from which a status shows that the service is not running.
 const EXPIRY: Duration = Duration::from_secs(30);
 pub const NOT_RUNNING: &str = "blixard-taps.service is not running, or cannot write to /run";
+
+/// The instances that are disconnected from the network, each with a short reason.
+pub type TapFaults = BTreeMap<InstanceId, String>;
 
 /// What the tap service has done. Its release may differ from the agent's, so every field has a default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -31,6 +33,9 @@ pub struct Status {
     pub endpoint: Option<Endpoint>,
     /// The private networks of the directory, each with the reason if it does not work.
     pub(super) networks: BTreeMap<NetworkName, Result<(), String>>,
+    /// Why the DNS and DHCP server of these networks does not work.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns_error: Option<String>,
     /// The interface indexes of the taps whose rules are installed.
     pub filtered_taps: BTreeSet<u32>,
     /// Why the anti-spoofing rules are not installed.
@@ -54,8 +59,66 @@ pub enum ServiceFault {
     BridgeNetfilter(String),
     /// A program of the host listens on it.
     PortInUse(PublishedPort),
-    /// This port of a ready replica has not responded to the latest connections.
+    /// This port of a ready replica has not responded to the latest connections or probes.
     Unresponsive(SocketAddrV4),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FirewallStatus {
+    /// Why the rules of the directory are not installed.
+    pub error: Option<String>,
+    pub gaps: BTreeMap<InstanceId, Unenforceable>,
+    pub counters: BTreeMap<VmName, Vec<Counter>>,
+    /// The version of each VM's policy.
+    pub versions: BTreeMap<VmName, Hash>,
+    /// The version of the checks of translated connections, if the manifest has firewalls.
+    pub checks: Option<Hash>,
+    /// The VMs that have recently had more UDP flows than the host tracks.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub overflowing: BTreeSet<VmName>,
+}
+
+impl FirewallStatus {
+    pub fn installed_checks(&self) -> Option<Hash> {
+        self.checks.filter(|_| self.error.is_none())
+    }
+}
+
+/// Why rules on its taps cannot confine a guest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum Unenforceable {
+    #[error("its runner has user networking, a macvtap, or another interface that is not a tap of the host")]
+    NotATap,
+    #[error("its runner does not state the guest's MAC address")]
+    UnknownMac,
+}
+
+impl Unenforceable {
+    pub const HINT: &str = "give the VM only taps with MAC addresses, or declare it with firewall.exempt and no rules";
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Forgery {
+    /// An ARP or NDP claim of a host's address.
+    HostAddress,
+    /// Any other use of an address that is not the guest's.
+    ForeignAddress,
+    DhcpReply,
+    RouterAdvertisement,
+}
+
+/// The latest forgery of one kind on one tap.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Attempt {
+    pub instance: InstanceId,
+    pub forgery: Forgery,
+    pub ip: IpAddr,
+    /// `None` on a private network.
+    pub lan: Option<String>,
+    pub is_dropped: bool,
+    pub tap_index: u32,
+    pub seen_at: BootTime,
 }
 
 impl Status {

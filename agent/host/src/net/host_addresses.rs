@@ -9,9 +9,8 @@ use std::path::PathBuf;
 
 use blixard_core::command::MAX_HOST_ADDRESSES;
 
-use crate::net::bridge::is_bridge;
-use crate::net::private;
-use crate::net::services::FLOATING_LABEL;
+use super::facts::links::{FLOATING_LABEL, is_private};
+use super::link::is_bridge;
 use crate::run_dir::{self, RunDir};
 
 /// Returns the last published addresses, or an empty set if the taps service has not run yet.
@@ -21,9 +20,8 @@ pub fn read(run_dir: &RunDir) -> BTreeSet<IpAddr> {
 
 /// Publishes the current addresses if they have changed.
 pub(super) fn publish(run_dir: &RunDir) -> io::Result<()> {
-    let all = if_addrs::get_if_addrs()?
-        .into_iter()
-        .filter(|link| !private::is_own(&link.name) && link.name != FLOATING_LABEL);
+    let all =
+        if_addrs::get_if_addrs()?.into_iter().filter(|link| !is_private(&link.name) && link.name != FLOATING_LABEL);
     let current = select(all.map(|link| (is_bridge(&link.name), link.ip())));
     if current == read(run_dir) { Ok(()) } else { run_dir::write(&path(run_dir), &current).map_err(io::Error::other) }
 }

@@ -18,6 +18,11 @@ pub fn index(link: &str) -> Option<u32> {
     attribute(link, "ifindex")
 }
 
+/// Returns whether this host has a bridge with this name.
+pub fn is_bridge(name: &str) -> bool {
+    std::path::Path::new(SYS_CLASS_NET).join(name).join("bridge").exists()
+}
+
 pub fn is_up(link: &str) -> bool {
     attribute::<String>(link, "flags").is_some_and(|flags| parse_hex(&flags) & IFF_UP != 0)
 }
@@ -31,7 +36,7 @@ pub fn is_connected(link: &str) -> bool {
 }
 
 /// Returns each IPv4 address of this host, with its label, which is its link by default, and its prefix length.
-pub fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
+pub(super) fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
     let all = if_addrs::get_if_addrs()?.into_iter();
     Ok(all
         .filter_map(

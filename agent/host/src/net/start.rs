@@ -6,11 +6,10 @@ use blixard_core::types::{BootTime, NetworkName};
 use blixard_core::unit::VmUnit;
 use blixard_sys::boot_time;
 
-use super::exchange::{self, Status};
+use super::exchange::{self, Status, Unenforceable};
+use super::facts::guests::{private_network, unenforceable};
 use super::link;
-use super::private::network_of;
 use super::tap::Taps;
-use super::vm_firewall::Unenforceable;
 use crate::run_dir::RunDir;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,7 +35,7 @@ pub fn await_bridges(run_dir: &RunDir, taps: &Taps) -> Result<(), NotReady> {
     await_networks(run_dir, taps, |_, network, _| link::index(&network.bridge()).is_some())
 }
 
-/// Waits for the rules and the DHCP leases of the taps, which were created after `began`.
+/// Waits for the rules of the taps, which were created after `began`.
 ///
 /// The agent starts a VM only once the directory has its firewall.
 ///
@@ -51,7 +50,7 @@ pub fn await_rules(run_dir: &RunDir, unit: &VmUnit, taps: &Taps, began: BootTime
     if !directory.map_or_else(is_known, |directory| directory.firewalls.policies.contains_key(vm)) {
         return Ok(());
     }
-    Unenforceable::of(unit).map_or(Ok(()), |why| Err(NotReady::Unenforceable(why)))?;
+    unenforceable(unit).map_or(Ok(()), |why| Err(NotReady::Unenforceable(why)))?;
     let is_installed = |status: &Status, tap: &str| {
         status.updated_at >= began && status.firewalls.error.is_none() && is_filtered(status, tap)
     };
@@ -71,7 +70,7 @@ fn await_networks(
     is_ready: impl Fn(&Status, &NetworkName, &str) -> bool,
 ) -> Result<(), NotReady> {
     for tap in taps.names() {
-        let Some(network) = network_of(taps, tap) else { continue };
+        let Some(network) = private_network(taps, tap) else { continue };
         if !wait(run_dir, |status| status.has_network(&network) && is_ready(status, &network, tap)) {
             let cause = Status::read(run_dir).network(&network).and_then(Result::err);
             return Err(NotReady::Network { network, cause: cause.unwrap_or_else(|| TIMED_OUT.to_owned()) });

@@ -20,7 +20,7 @@ use crate::files::names_in;
 use crate::hypervisor::holds::Holds;
 use crate::launcher::backoff::{self, RestartBackoff};
 use crate::launcher::ready::AWAITING_NOTIFICATION_STATUS;
-use crate::net::bridge::TapFaults;
+use crate::net::exchange::TapFaults;
 use crate::nix::NixStore;
 use crate::run_dir::{self, InstalledTask, InstalledVm, RunDir, RunRecord};
 

@@ -8,7 +8,7 @@ use blixard_cluster::server::Handle;
 use blixard_core::command::RunnerInventory;
 use blixard_core::limits;
 use blixard_core::types::{NodeName, StorePath};
-use blixard_host::net::bridge::is_bridge;
+use blixard_host::net::link::is_bridge;
 use blixard_host::systemd::Units;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};

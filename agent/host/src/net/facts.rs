@@ -1,0 +1,59 @@
+//! What this host has: links, addresses, routes, listening sockets and guests.
+
+pub mod guests;
+pub mod links;
+mod listeners;
+pub mod routes;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::{fs, io};
+
+use blixard_core::manifest::Protocol;
+use blixard_core::network::Directory;
+use blixard_core::types::NetworkName;
+use guests::Guests;
+use links::Links;
+
+use super::link;
+use crate::run_dir::RunDir;
+
+/// All that a [`Plan`](super::plan::Plan) needs besides the directory.
+#[derive(Default)]
+pub struct Facts {
+    pub links: Links,
+    pub guests: Guests,
+    /// The ports of the host's own programs that a published port would displace.
+    pub listeners: BTreeSet<(Protocol, u16)>,
+    /// The link-local addresses of the bridges, which health checks may use.
+    pub link_local_addresses: Vec<IpAddr>,
+    pub is_forwarding_off: bool,
+    /// Whether the host takes part in private networks.
+    pub has_tunnel: bool,
+}
+
+impl Facts {
+    /// Reads the facts that follow these. It omits those that are costly, unless `directory` needs them.
+    pub(super) fn gather(&self, run_dir: &RunDir, directory: &Directory) -> io::Result<Self> {
+        let links = Links::read()?;
+        let firewalls = &directory.firewalls;
+        let has_firewalls = firewalls.is_used || !firewalls.policies.is_empty();
+        Ok(Self {
+            guests: Guests::read(run_dir, firewalls, &self.guests.ports)?,
+            listeners: listeners::read(&directory.services, &links)?,
+            link_local_addresses: if has_firewalls { link::link_local_addresses_of_bridges() } else { Vec::new() },
+            is_forwarding_off: is_off("ip_forward"),
+            has_tunnel: self.has_tunnel,
+            links,
+        })
+    }
+}
+
+/// Returns whether the host has a network's bridge, but does not route what arrives there.
+pub fn is_forwarding_off(network: &NetworkName) -> bool {
+    is_off(&format!("conf/{}/forwarding", network.bridge()))
+}
+
+fn is_off(setting: &str) -> bool {
+    fs::read_to_string(format!("/proc/sys/net/ipv4/{setting}")).is_ok_and(|value| value.trim() == "0")
+}

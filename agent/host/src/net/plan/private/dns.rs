@@ -1,0 +1,124 @@
+//! The configuration, names and DHCP leases of dnsmasq.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use blixard_core::manifest::PrivateNetwork;
+use blixard_core::network::Directory;
+use blixard_core::types::NetworkName;
+
+use crate::net::facts::Facts;
+use crate::net::facts::guests::Segment;
+use crate::net::link::parse_mac;
+use crate::net::plan::ruleset::each;
+
+/// The gateways' port 53 is redirected here, so that the host's own DNS server can listen on all addresses.
+pub(crate) const PORT: u16 = 7428;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DnsPlan {
+    /// The networks whose gateway exists. dnsmasq would serve none if it could not bind to one.
+    pub zones: Vec<Zone>,
+    pub names: String,
+    pub leases: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Zone {
+    pub name: NetworkName,
+    pub settings: PrivateNetwork,
+    /// A recreated bridge needs its sockets and settings again.
+    bridge_index: u32,
+    /// The bridge's first address, which identifies the DHCP server.
+    server: Ipv4Addr,
+}
+
+/// A lease that dnsmasq must forget before it gives the address to another guest.
+#[derive(PartialEq, Eq, Debug)]
+pub struct EndedLease {
+    pub mac: [u8; 6],
+    pub ip: Ipv4Addr,
+    pub server: Ipv4Addr,
+}
+
+impl DnsPlan {
+    pub(crate) fn new(directory: &Directory, facts: &Facts) -> Self {
+        let zones = directory.networks.iter().filter_map(|(name, network)| {
+            let bridge = name.bridge();
+            facts.links.addresses_of(&bridge).find(|own| own.ip == network.settings.subnet.gateway())?;
+            let server = facts.links.addresses_of(&bridge).next()?.ip;
+            let bridge_index = facts.links.index(&bridge)?;
+            Some(Zone { name: name.clone(), settings: network.settings, bridge_index, server })
+        });
+        let mut names = String::new();
+        for (name, network) in &directory.networks {
+            let domain = name.domain();
+            names += &each(&network.instances, |(id, location)| format!("{} {id}.{domain}", location.ip));
+            names += &each(directory.services.internal(name.as_str()), |(vm, ip)| format!("{ip} {vm}.{domain}"));
+        }
+        let private = facts.guests.ports.iter().filter(|port| matches!(port.segment, Segment::Private(_)));
+        let addressed = private.filter_map(|port| port.mac.as_ref().zip(port.ips.first()));
+        // Leases never expire, because a migrated guest would ask its former host to renew them.
+        Self { zones: zones.collect(), names, leases: each(addressed, |(mac, ip)| format!("{mac},id:*,{ip},infinite")) }
+    }
+
+    /// Returns the options that depend on the networks. The unit has the others.
+    pub fn config(&self) -> String {
+        // The host's `resolv.conf` may list a gateway, which dnsmasq recognises as itself only on its own port.
+        format!("port={PORT}\ndns-loop-detect\n{}", each(&self.zones, Zone::config))
+    }
+
+    /// Returns what an earlier value of `leases` has, and this one does not.
+    pub fn ended_leases(&self, earlier: &str) -> Vec<EndedLease> {
+        let current: BTreeSet<_> = self.leases.lines().collect();
+        let ended = earlier.lines().filter(|line| !current.contains(line)).filter_map(|line| {
+            let mut fields = line.split(',');
+            let mac = parse_mac(fields.next()?)?;
+            let ip: Ipv4Addr = fields.nth(1)?.parse().ok()?;
+            let zone = self.zones.iter().find(|zone| zone.settings.subnet.contains(ip.into()))?;
+            Some(EndedLease { mac, ip, server: zone.server })
+        });
+        ended.collect()
+    }
+}
+
+impl Zone {
+    fn config(&self) -> String {
+        let PrivateNetwork { subnet, nat, mtu } = self.settings;
+        format!(
+            "# link {index}\n\
+             interface={bridge}\n\
+             local=/{domain}/\n\
+             rev-server={subnet}\n\
+             dhcp-range={gateway},static,{netmask},{broadcast},infinite\n\
+             dhcp-option=tag:{bridge},option:router{router}\n\
+             dhcp-option=tag:{bridge},option:dns-server,{gateway}\n\
+             dhcp-option=tag:{bridge},option:domain-name,{domain}\n\
+             dhcp-option=tag:{bridge},option:domain-search,{domain}\n\
+             dhcp-option-force=tag:{bridge},option:mtu,{mtu}",
+            index = self.bridge_index,
+            bridge = self.name.bridge(),
+            domain = self.name.domain(),
+            gateway = subnet.gateway(),
+            router = if nat { format!(",{}", subnet.gateway()) } else { String::new() },
+            netmask = subnet.netmask(),
+            broadcast = subnet.broadcast(),
+        )
+    }
+}
+
+impl EndedLease {
+    /// Returns the DHCPRELEASE that the guest would have sent (RFC 2131, section 2).
+    pub(crate) fn release(&self) -> Vec<u8> {
+        const REQUEST_ON_ETHERNET: [u8; 3] = [1, 1, 6];
+        const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
+        const TYPE_RELEASE: [u8; 3] = [53, 1, 7];
+        const SERVER_IDENTIFIER: [u8; 2] = [54, 4];
+        const END: [u8; 1] = [255];
+        let mut header = [0; 236];
+        header[..3].copy_from_slice(&REQUEST_ON_ETHERNET);
+        header[12..16].copy_from_slice(&self.ip.octets());
+        header[28..34].copy_from_slice(&self.mac);
+        [&header[..], &MAGIC_COOKIE, &TYPE_RELEASE, &SERVER_IDENTIFIER, &self.server.octets(), &END].concat()
+    }
+}

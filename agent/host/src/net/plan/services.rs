@@ -1,0 +1,166 @@
+//! This host's part of the services. [`blixard_core::service`] has the invariants.
+//!
+//! ```text
+//!   a guest's TCP to an internal address ── direct: unchanged, to a replica that has this address too ──▶ replica
+//!   all else ───────────────────────────── nat: from this host's address to the replica's own ─────────▶ replica
+//! ```
+
+pub(super) mod direct;
+pub(super) mod nat;
+pub(super) mod responses;
+pub mod stale_flows;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use blixard_core::manifest::{Direction, Protocol, PublishedPort};
+use blixard_core::network::Directory;
+use blixard_core::service::Backends;
+use blixard_core::types::VmName;
+
+use crate::net::exchange::ServiceFault;
+use crate::net::facts::Facts;
+use crate::net::facts::guests::Segment;
+use crate::net::facts::links::Links;
+
+/// A service's counter has this prefix, because the name of a VM may be a keyword of nftables.
+pub(crate) const COUNTER_PREFIX: &str = "vm-";
+
+/// The TCP ports of ready replicas that do not work from this host.
+#[derive(Default)]
+pub struct Silent {
+    pub to_clients: BTreeSet<SocketAddrV4>,
+    pub to_probes: BTreeSet<SocketAddrV4>,
+}
+
+#[derive(Default)]
+pub struct ServicePlan {
+    pub frontends: Vec<Frontend>,
+    /// The services, except those on private networks that this host lacks.
+    pub by_vm: BTreeMap<VmName, LocalService>,
+    /// The published TCP ports of ready replicas.
+    pub watched: BTreeSet<SocketAddrV4>,
+    /// Those of them that have an alternative.
+    pub probed: BTreeSet<SocketAddrV4>,
+    /// The link for each floating address that is assigned to this host.
+    pub floating_links: BTreeMap<Ipv4Addr, String>,
+    /// The taps that need hairpin mode. `br_netfilter` bridges a translated packet, so a replica's connection to its
+    /// own service must leave by the port of its arrival.
+    pub hairpin_taps: Vec<String>,
+}
+
+pub struct LocalService {
+    /// The floating addresses that this host can serve, once it has the service's rules and network.
+    pub attachable: BTreeSet<Ipv4Addr>,
+    pub fault: Option<ServiceFault>,
+}
+
+/// An address and port at which this host accepts the connections of a service.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Frontend {
+    pub vm: VmName,
+    pub entry: Entry,
+    /// The addresses of the replicas that get new connections.
+    pub targets: Vec<Ipv4Addr>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Entry {
+    /// All ports of this address.
+    Internal(Ipv4Addr),
+    Published(PublishedPort),
+}
+
+impl ServicePlan {
+    pub(super) fn new(directory: &Directory, facts: &Facts, silent: &Silent) -> Self {
+        let mut plan = Self::default();
+        for (vm, service) in &directory.services.by_vm {
+            let network = service.settings.network.as_deref();
+            if !service.is_private || network.is_some_and(|name| directory.networks.contains_key(name)) {
+                plan.add_service(vm, directory, facts, silent);
+            }
+        }
+        for &ip in directory.services.holdings.keys() {
+            plan.floating_links.extend(floating_link(&facts.links, ip).map(|link| (ip, link.to_owned())));
+        }
+        for port in facts.guests.ports.iter().filter(|port| plan.by_vm.contains_key(&port.unit.instance.vm)) {
+            if matches!(&port.segment, Segment::Private(name) if facts.links.calls_netfilter(&name.bridge())) {
+                plan.hairpin_taps.push(port.tap.clone());
+            }
+        }
+        plan
+    }
+
+    fn add_service(&mut self, vm: &VmName, directory: &Directory, facts: &Facts, silent: &Silent) {
+        let service = &directory.services.by_vm[vm];
+        let ready: Vec<_> = service.ready().map(|replica| replica.ip).collect();
+        if let Some(ip) = service.address {
+            self.frontends.push(Frontend { vm: vm.clone(), entry: Entry::Internal(ip), targets: ready.clone() });
+        }
+        let mut taken = None;
+        let mut unresponsive = None;
+        for &port in service.settings.publish.iter().filter(|port| port.address.is_none_or(|ip| !facts.links.owns(ip)))
+        {
+            if port.address.is_none() && facts.listeners.contains(&(port.protocol, port.port.get())) {
+                taken = taken.or(Some(ServiceFault::PortInUse(port)));
+                continue;
+            }
+            let mut targets = ready.clone();
+            if port.protocol == Protocol::Tcp {
+                let guest_port = port.guest_port.get();
+                let all: Vec<_> = ready.iter().map(|ip| SocketAddrV4::new(*ip, guest_port)).collect();
+                let skipped = silent.skipped(&all);
+                targets.retain(|ip| skipped.iter().all(|target| target.ip() != ip));
+                let worst = skipped.first().or_else(|| all.iter().find(|target| silent.to_clients.contains(target)));
+                unresponsive = unresponsive.or(worst.copied().map(ServiceFault::Unresponsive));
+                if all.len() > 1 && is_open(directory, vm, guest_port) {
+                    self.probed.extend(&all);
+                }
+                self.watched.extend(all);
+            }
+            self.frontends.push(Frontend { vm: vm.clone(), entry: Entry::Published(port), targets });
+        }
+        let mut attachable = service.settings.floating_addresses();
+        attachable.retain(|ip| floating_link(&facts.links, *ip).is_some());
+        let is_entry = !attachable.is_empty() || service.settings.publish.iter().any(|port| port.address.is_none());
+        let fault = forwarding_fault(service, facts).filter(|_| is_entry);
+        if fault.is_some() {
+            attachable.clear();
+        }
+        self.by_vm.insert(vm.clone(), LocalService { attachable, fault: fault.or(taken).or(unresponsive) });
+    }
+}
+
+impl Silent {
+    /// Returns the silent ones of `targets`, unless no other would remain.
+    fn skipped(&self, targets: &[SocketAddrV4]) -> Vec<SocketAddrV4> {
+        let mut silent = targets.to_vec();
+        silent.retain(|target| self.to_clients.contains(target) || self.to_probes.contains(target));
+        if silent.len() < targets.len() { silent } else { Vec::new() }
+    }
+}
+
+/// Returns whether a VM's firewall allows a TCP port for any client. If not, it drops the probes of other hosts too.
+fn is_open(directory: &Directory, vm: &VmName, port: u16) -> bool {
+    let inbound = directory.firewalls.policies.get(vm).and_then(|policy| policy.rules.get(&Direction::Inbound));
+    inbound.is_none_or(|rules| {
+        let mut declared = rules.iter().map(|rule| &rule.declared);
+        declared.any(|rule| rule.has_all_protocols() || rule.ports(Protocol::Tcp).contains(port))
+    })
+}
+
+/// Returns the link on which this host can have a floating address.
+fn floating_link(links: &Links, ip: Ipv4Addr) -> Option<&str> {
+    if links.owns(ip) || links.routes.iter().any(|route| route.gateway == Some(ip)) {
+        return None;
+    }
+    links.leading_to(ip).find(|name| links.by_name.get(*name).is_some_and(|link| link.reaches_lan))
+}
+
+fn forwarding_fault(service: &Backends, facts: &Facts) -> Option<ServiceFault> {
+    if facts.is_forwarding_off {
+        return Some(ServiceFault::ForwardingOff);
+    }
+    let filtered = facts.links.leading_to(service.replicas.first()?.ip).find(|link| facts.links.calls_netfilter(link));
+    filtered.map(|bridge| ServiceFault::BridgeNetfilter(bridge.to_owned()))
+}

@@ -1,0 +1,74 @@
+//! The background jobs of the network service, and their parts of the plan.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use blixard_core::service::ServiceReport;
+use blixard_core::unit::VmUnit;
+
+use super::Options;
+use crate::net::apply::background::Background;
+use crate::net::apply::conntrack::{Conntrack, Rules};
+use crate::net::apply::counters::Counters;
+use crate::net::apply::dns::Dnsmasq;
+use crate::net::apply::mdns::{self, MdnsResponder};
+use crate::net::apply::nft::Tables;
+use crate::net::apply::probes::Probes;
+use crate::net::apply::resolver::Resolver;
+use crate::net::plan::Plan;
+use crate::net::plan::private::dns::DnsPlan;
+use crate::net::plan::ruleset::Table;
+use crate::net::plan::services::stale_flows::Translations;
+use crate::run_dir::RunDir;
+
+pub struct Jobs {
+    pub dnsmasq: Background<Dnsmasq>,
+    pub conntrack: Background<Conntrack>,
+    pub counters: Background<Counters>,
+    pub probes: Background<Probes>,
+    resolver: Background<Resolver>,
+    mdns: Option<Background<MdnsResponder>>,
+}
+
+impl Jobs {
+    pub fn spawn(run_dir: &RunDir, options: &Options, eventfd: &OwnedFd) -> io::Result<Self> {
+        Ok(Self {
+            dnsmasq: Background::spawn(Dnsmasq::new(run_dir), eventfd)?,
+            conntrack: Background::spawn(Conntrack::default(), eventfd)?,
+            counters: Background::spawn(Counters::default(), eventfd)?,
+            probes: Background::spawn(Probes::default(), eventfd)?,
+            resolver: Background::spawn(Resolver::default(), eventfd)?,
+            mdns: options.names.then(|| Background::spawn(MdnsResponder::default(), eventfd)).transpose()?,
+        })
+    }
+
+    pub fn serve_names(&self, plan: &DnsPlan) {
+        self.dnsmasq.submit(plan.clone());
+        self.resolver.submit(plan.zones.clone());
+    }
+
+    pub fn publish_names(&self, running: &[&VmUnit]) {
+        if let Some(responder) = &self.mdns {
+            responder.submit(mdns::name_records(running));
+        }
+    }
+
+    pub fn remove_stale_flows(&self, plan: &Plan, report: Option<&ServiceReport>, tables: &Tables) {
+        self.conntrack.submit(Rules {
+            translations: Translations::of(plan),
+            gateways: plan.dns.zones.iter().map(|zone| zone.settings.subnet.gateway()).collect(),
+            floating_addresses: report.map(|report| report.held.clone()).unwrap_or_default(),
+            writes: tables.writes(Table::Gateways) + tables.writes(Table::TranslatedServices),
+        });
+    }
+
+    /// Returns the name of a job that hangs.
+    pub fn hung(&self) -> Option<&'static str> {
+        let Self { dnsmasq, conntrack, counters, probes, resolver, mdns } = self;
+        let mdns = mdns.as_ref().and_then(Background::hung);
+        [dnsmasq.hung(), conntrack.hung(), counters.hung(), probes.hung(), resolver.hung(), mdns]
+            .into_iter()
+            .flatten()
+            .next()
+    }
+}

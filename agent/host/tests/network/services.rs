@@ -1,0 +1,95 @@
+//! Which replicas get connections, and which addresses and ports a host serves.
+
+use blixard_core::manifest::Protocol;
+use blixard_core::service::Backends;
+use blixard_host::net::exchange::ServiceFault;
+use blixard_host::net::plan::ruleset::Table;
+use blixard_host::net::plan::services::LocalService;
+use blixard_host::net::plan::services::stale_flows::{Flows, Translations};
+use serde_json::json;
+
+use crate::hosts::{self, Host, parse};
+
+fn declared(host: &mut Host) -> &mut Backends {
+    host.directory.services.by_vm.values_mut().next().unwrap()
+}
+
+fn planned(host: &Host) -> LocalService {
+    host.plan().services.by_vm.into_values().next().unwrap()
+}
+
+/// Returns the last byte of each target: for the internal address, and for the ports 80, 8443 and 8053/udp.
+fn targets(host: &Host) -> Vec<Vec<u8>> {
+    let frontends = host.plan().services.frontends;
+    frontends.iter().map(|frontend| frontend.targets.iter().map(|ip| ip.octets()[3]).collect()).collect()
+}
+
+#[test]
+fn a_replica_is_skipped_on_its_silent_tcp_port_while_another_responds() {
+    let mut host = hosts::private();
+    host.silent.to_probes = parse(json!(["10.80.0.4:80", "10.80.0.4:53"]));
+    host.silent.to_clients = parse(json!(["10.80.0.3:443"]));
+    assert_eq!(targets(&host), [&[3, 4][..], &[3], &[4], &[3, 4]]);
+    assert_eq!(planned(&host).fault, Some(ServiceFault::Unresponsive("10.80.0.4:80".parse().unwrap())));
+    assert_eq!(host.plan().services.probed.len(), 4, "skipped replicas are tried again");
+    host.silent.to_probes = parse(json!(["10.80.0.3:80", "10.80.0.4:80", "10.80.0.4:443"]));
+    assert_eq!(targets(&host), [[3, 4]; 4]);
+}
+
+#[test]
+fn a_port_is_probed_only_if_it_is_open_and_has_an_alternative() {
+    let mut host = hosts::private();
+    declared(&mut host).settings.publish[0].guest_port = parse(json!(1));
+    host.directory.firewalls.policies =
+        parse(json!({"web": {"rules": {"Inbound": hosts::port_1()}, "declared_addresses": [], "translated": []}}));
+    assert_eq!(host.plan().services.probed, parse(json!(["10.80.0.3:1", "10.80.0.4:1"])));
+    declared(&mut host).replicas[0].is_ready = false;
+    assert_eq!(host.plan().services.probed.len(), 0);
+}
+
+#[test]
+fn only_a_replica_that_leaves_in_order_keeps_its_udp_flows() {
+    let mut host = hosts::private();
+    let flows =
+        [(Protocol::Udp, "192.168.1.1:8053", "10.80.0.3:53"), (Protocol::Tcp, "192.168.1.80:80", "10.80.0.3:80")].map(
+            |(protocol, to, target)| Flows {
+                protocol,
+                destination: to.parse().unwrap(),
+                target: target.parse().unwrap(),
+            },
+        );
+    let are_stale = |host: &Host| flows.map(|flows| Translations::of(&host.plan()).is_stale(flows, &[]));
+    assert_eq!(are_stale(&host), [false, false]);
+    declared(&mut host).replicas[0].is_ready = false;
+    assert_eq!(are_stale(&host), [true, true]);
+    host.directory.services.departures = parse(json!([{"instance": "web-0", "generation": 1, "is_stop": true}]));
+    assert_eq!(are_stale(&host), [false, true]);
+}
+
+#[test]
+fn only_replicas_behind_br_netfilter_get_hairpin_mode() {
+    let mut host = hosts::private();
+    assert_eq!(host.plan().services.hairpin_taps, [""; 0]);
+    host.facts.links.by_name.get_mut("bx-front").unwrap().calls_netfilter = true;
+    assert_eq!(host.plan().services.hairpin_taps, ["vm-web"]);
+}
+
+#[test]
+fn a_floating_address_is_an_ordinary_and_unused_one_of_a_subnet() {
+    let mut host = hosts::private();
+    let attachable = [80, 0, 255, 1, 253].map(|last| {
+        declared(&mut host).settings.publish[0].address = Some([192, 168, 1, last].into());
+        planned(&host).attachable.len()
+    });
+    assert_eq!(attachable, [1, 0, 0, 0, 0]);
+}
+
+#[test]
+fn a_host_without_the_checks_of_firewalls_translates_only_to_vms_without_one() {
+    let translates = [hosts::firewalls(), hosts::private()].map(|host| {
+        let mut plan = host.plan();
+        plan.refuse_unchecked();
+        plan.rulesets[&Table::TranslatedServices].to_string().contains("dnat to")
+    });
+    assert_eq!(translates, [false, true]);
+}
