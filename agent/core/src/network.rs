@@ -60,6 +60,15 @@ impl PathFault {
     pub const fn loses_packets(self) -> bool {
         !matches!(self, Self::Fragmented(_))
     }
+
+    /// Returns whether the path loses packets of a network with this MTU.
+    pub const fn breaks(self, mtu: u16) -> bool {
+        match self {
+            Self::Blocked => true,
+            Self::Narrow(fits) => fits < mtu,
+            Self::Fragmented(_) => false,
+        }
+    }
 }
 
 /// All that one host needs of the state for its guests' networks. It is part of a worker's assignment, so a new field

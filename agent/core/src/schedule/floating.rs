@@ -88,10 +88,12 @@ pub fn unfit(state: &State, node: NodeId, address: Ipv4Addr, service: &Service) 
     }
 }
 
-/// Returns whether `vm` has ready replicas, and the tunnels from `node` to all of them lose packets.
+/// Returns whether `vm` has ready replicas, and the tunnels from `node` to all of them lose its service's packets.
 fn is_cut_off(state: &State, node: NodeId, vm: &VmName) -> bool {
+    let name = state.services()[vm].network.as_deref();
+    let Some(network) = name.and_then(|name| state.private_networks().get(name)) else { return false };
     let faults = state.tunnel(node).into_iter().flat_map(|tunnel| &tunnel.faults);
-    let lossy: BTreeSet<_> = faults.filter(|(_, fault)| fault.loses_packets()).map(|(peer, _)| *peer).collect();
+    let lossy: BTreeSet<_> = faults.filter(|(_, fault)| fault.breaks(network.mtu)).map(|(peer, _)| *peer).collect();
     let ready = state.instances_of(vm).filter(|(id, _)| state.health(id) == Some(Health::Ready));
     let hosts: BTreeSet<_> = ready.filter_map(|(id, _)| Some(state.placement(id)?.node)).collect();
     !hosts.is_empty() && hosts.is_subset(&lossy)

@@ -95,23 +95,32 @@ impl State {
         broken.flat_map(|(pair, _)| pair).filter(move |end| *end != node)
     }
 
-    /// Returns a host that `node` cannot reach through the tunnel, if private networks should avoid `node` for that.
+    /// Returns the pairs of hosts between which a private network among `needs` loses packets.
+    pub fn broken_paths(&self, needs: &[Need]) -> Vec<[NodeId; 2]> {
+        let mtus = needs.iter().filter_map(|need| match need {
+            Need::Network(name) => Some(self.private_networks().get(name)?.mtu),
+            _ => None,
+        });
+        let Some(mtu) = mtus.max() else { return Vec::new() };
+        self.path_faults().into_iter().filter(|(_, fault)| fault.breaks(mtu)).map(|(pair, _)| pair).collect()
+    }
+
+    /// Returns a host that `node` cannot reach through the tunnel, if VMs with `needs` should avoid `node` for that.
     ///
     /// Hosts are excluded until the rest all reach each other: first those with the most faults, then those with the
     /// fewest instances on private networks. So one host always remains.
-    pub fn cut_off_from(&self, node: NodeId) -> Option<NodeId> {
-        let mut broken = self.path_faults();
-        broken.retain(|_, fault| fault.loses_packets());
+    pub fn cut_off_from(&self, node: NodeId, needs: &[Need]) -> Option<NodeId> {
+        let mut broken = self.broken_paths(needs);
         loop {
-            let own = broken.keys().find(|pair| pair.contains(&node))?;
+            let own = broken.iter().find(|pair| pair.contains(&node))?;
             let mut counts = BTreeMap::<NodeId, usize>::new();
-            broken.keys().flatten().for_each(|end| *counts.entry(*end).or_default() += 1);
+            broken.iter().flatten().for_each(|end| *counts.entry(*end).or_default() += 1);
             let (worst, _) =
                 counts.into_iter().max_by_key(|(end, count)| (*count, Reverse(self.private_instances_on(*end))))?;
             if worst == node {
                 return own.iter().copied().find(|end| *end != node);
             }
-            broken.retain(|pair, _| !pair.contains(&worst));
+            broken.retain(|pair| !pair.contains(&worst));
         }
     }
 

@@ -228,8 +228,7 @@ pub(crate) fn check_host(
     };
     check_constraints(node, constraints, report)?;
     if constraints.host.is_none()
-        && constraints.needs.iter().any(Need::is_network)
-        && let Some(peer) = state.cut_off_from(id)
+        && let Some(peer) = state.cut_off_from(id, &constraints.needs)
     {
         report(UnfitReason::CutOff(state.nodes()[&peer].name.clone()))?;
     }

@@ -109,6 +109,23 @@ fn new_instances_go_to_hosts_that_all_reach_each_other() {
 }
 
 #[test]
+fn a_narrow_path_counts_only_against_the_networks_that_exceed_it() {
+    let mut fixture = cluster(2);
+    let mut manifest = manifest(&[]);
+    for (name, subnet, mtu) in [("back", "10.80.0.0/24", 1370), ("small", "10.81.0.0/24", 1290)] {
+        let network = PrivateNetwork { subnet: subnet.parse().unwrap(), nat: true, mtu };
+        manifest.private_networks.insert(name.parse().unwrap(), network);
+    }
+    fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) });
+    let mut info = fixture.state.node_info(NodeId(2)).unwrap().clone();
+    info.tunnel.as_mut().unwrap().faults.insert(NodeId(1), PathFault::Narrow(1290));
+    fixture.propose(register(2, info));
+    for (need, peer) in [("network:back", Some(NodeId(1))), ("network:small", None)] {
+        assert_eq!(fixture.state.cut_off_from(NodeId(2), &[need.parse().unwrap()]), peer, "{need}");
+    }
+}
+
+#[test]
 fn a_broken_tunnel_stops_no_instance_and_keeps_none_from_its_volumes() {
     let mut fixture = cluster(3);
     declare(&mut fixture, "10.80.0.0/24", VmSpec { disk_mib: 1, ..vm("web", 1) });
@@ -117,7 +134,7 @@ fn a_broken_tunnel_stops_no_instance_and_keeps_none_from_its_volumes() {
     let others: Vec<_> = (1..=3).filter(|node| *node != before.node.0).collect();
     fixture.propose(registration(before.node.0, 0, &others));
     fixture.settle();
-    assert!(fixture.state.cut_off_from(before.node).is_some());
+    assert!(fixture.state.cut_off_from(before.node, &before.constraints.needs).is_some());
     assert_eq!(fixture.placement("web-0").unwrap(), before);
     fixture.propose(Command::Restart { instance: id("web-0"), force: false });
     fixture.report("web-0", InstancePhase::Stopped);
@@ -135,7 +152,7 @@ fn an_instance_fails_over_to_a_standby_that_is_cut_off() {
     fixture.propose(registration(2, 0, &[1, 3, 4]));
     fixture.lose_node(1);
     fixture.settle();
-    assert!(fixture.state.cut_off_from(NodeId(2)).is_some());
+    assert!(fixture.state.cut_off_from(NodeId(2), &["network:back".parse().unwrap()]).is_some());
     fixture.report_copy(2, CopyReport::Sealed);
     fixture.settle();
     assert_eq!(fixture.node_of("db-0"), Some(2));

@@ -3,7 +3,7 @@
 use blixard_core::predict::forecast::{Change, Forecast, ForecastError};
 use blixard_core::schedule::{Capacity, violated_rule};
 use blixard_core::state::{Rollout, RolloutPhase, State};
-use blixard_core::types::{Failover, InstanceId, Need, NodeId, VmName};
+use blixard_core::types::{Failover, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanStep, down_vms};
 
 use super::pending_reason;
@@ -51,8 +51,8 @@ pub fn steps(before: &State, forecast: &Forecast, changes: Vec<Change>) -> Vec<P
 
 /// Names the new host of an instance, which its volumes may force on it although the tunnel is broken.
 fn target(state: &State, id: &InstanceId, node: NodeId) -> String {
-    let is_private = state.placement(id).is_some_and(|placed| placed.constraints.needs.iter().any(Need::is_network));
-    match is_private.then(|| state.broken_tunnels(node).next()).flatten() {
+    let broken = state.placement(id).map(|placed| state.broken_paths(&placed.constraints.needs)).unwrap_or_default();
+    match broken.into_iter().filter(|pair| pair.contains(&node)).flatten().find(|end| *end != node) {
         Some(peer) => format!("{}, whose tunnel to {} does not work", state.name_of(node), state.name_of(peer)),
         None => state.name_of(node),
     }
