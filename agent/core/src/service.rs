@@ -3,6 +3,7 @@
 //! docs/design/services.md has the reasons. The invariants are:
 //!
 //! 1. A host sends a new connection only to a replica that is ready in its directory, and refuses it if none is.
+//!    While no replica is known to be ready and reachable, those count that have not failed a check, stopped or been fenced.
 //! 2. A change of the ready replicas moves no open TCP connection.
 //! 3. A voluntary stop waits until the reachable hosts have applied it, for a bounded time, and then for open requests.
 //! 4. No two hosts have the same floating address; see [`floating`].
@@ -48,6 +49,7 @@ pub struct Backends {
 pub struct Replica {
     pub number: u16,
     pub ip: Ipv4Addr,
+    /// In a directory: whether the host sends it new connections.
     pub is_ready: bool,
     /// Whether the guest has booted with the service's internal address.
     pub has_address: bool,

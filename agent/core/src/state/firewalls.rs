@@ -173,7 +173,7 @@ impl Resolver<'_> {
             return found;
         }
         if let Some(service) = services.get(vm) {
-            let replicas = self.state.backends(vm, service, &BTreeSet::new()).replicas;
+            let replicas = self.state.backends(vm, service).replicas;
             found.extend(replicas.iter().map(|replica| IpAddr::V4(replica.ip)));
             found.extend(self.addresses_of(vm).filter(IpAddr::is_ipv4));
         } else if firewalls.contains_key(vm) && private_networks.values().any(|network| network.nat) {

@@ -12,6 +12,16 @@ use crate::service::{Backends, Departure, Replica, ServiceDirectory, ServiceRepo
 use crate::types::{InstanceId, NodeId, VmName};
 use crate::unit::VmUnit;
 
+/// How likely a replica is to answer a connection, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Prospect {
+    Ready,
+    /// It is paused, or was ready when its host became unreachable.
+    Unknown,
+    /// The path to it has a fault.
+    CutOff,
+}
+
 impl State {
     pub fn services(&self) -> &Services {
         const NONE: &Services = &Services::new();
@@ -82,17 +92,53 @@ impl State {
         service.network.as_deref().is_some_and(|name| self.private_networks().contains_key(name))
     }
 
-    /// Returns the replicas of a service, as a host that has no tunnel to the hosts in `blocked` can use them.
-    pub fn backends(&self, vm: &VmName, service: &Service, blocked: &BTreeSet<NodeId>) -> Backends {
+    /// Returns the replicas of a service with their observed readiness, on which problems and metrics are based.
+    pub fn backends(&self, vm: &VmName, service: &Service) -> Backends {
+        self.backends_with(vm, service, |placement| self.prospect(placement) == Some(Prospect::Ready))
+    }
+
+    /// Returns the replicas of a service for the directory of `node`, in which those with the best prospect are ready.
+    fn backends_for(&self, node: NodeId, vm: &VmName, service: &Service) -> Backends {
+        let prospect = |placement: &Placement| {
+            let own = self.prospect(placement)?;
+            Some(if self.has_path(node, placement, service) { own } else { Prospect::CutOff })
+        };
+        let prospects = self.instances_of(vm).filter_map(|(_, instance)| {
+            let placement = instance.placement.as_deref()?;
+            self.replica_address(service, instance, placement).and(prospect(placement))
+        });
+        let best = prospects.min();
+        self.backends_with(vm, service, |placement| best.is_some() && prospect(placement) == best)
+    }
+
+    /// Returns `None` if a replica must get no connections. One that is fenced has no placement any more.
+    fn prospect(&self, placement: &Placement) -> Option<Prospect> {
+        match placement.health() {
+            _ if placement.stopping => None,
+            Health::Ready | Health::Reconfiguring if self.is_alive(placement.node) => Some(Prospect::Ready),
+            Health::Ready | Health::Reconfiguring | Health::Paused | Health::WaitingForDisk => Some(Prospect::Unknown),
+            Health::Starting | Health::Unready | Health::Exited(_) | Health::Stopped => None,
+        }
+    }
+
+    /// Returns whether no known fault lies between `node` and a replica.
+    fn has_path(&self, node: NodeId, placement: &Placement, service: &Service) -> bool {
+        if self.is_private(service) {
+            return self.tunnel(node).and_then(|tunnel| tunnel.faults.get(&placement.node))
+                != Some(&PathFault::Blocked);
+        }
+        true
+    }
+
+    fn backends_with(&self, vm: &VmName, service: &Service, is_ready: impl Fn(&Placement) -> bool) -> Backends {
         let address = self.service_address(vm);
         let is_private = self.is_private(service);
         let replicas = self.instances_of(vm).filter_map(|(id, instance)| {
-            let placement = instance.placement.as_ref()?;
+            let placement = instance.placement.as_deref()?;
             Some(Replica {
                 number: id.replica,
                 ip: self.replica_address(service, instance, placement)?,
-                is_ready: matches!(self.health(id), Some(Health::Ready | Health::Reconfiguring))
-                    && !(is_private && blocked.contains(&placement.node)),
+                is_ready: is_ready(placement),
                 has_address: address.is_some() && placement.unit.service_ip() == address,
             })
         });
@@ -140,10 +186,8 @@ impl State {
         if self.services().is_empty() && self.holders().is_empty() {
             return ServiceDirectory::default();
         }
-        let faults = self.tunnel(node).into_iter().flat_map(|tunnel| &tunnel.faults);
-        let blocked = faults.filter(|(_, fault)| **fault == PathFault::Blocked).map(|(peer, _)| *peer).collect();
         ServiceDirectory {
-            by_vm: self.services().iter().map(|(vm, one)| (vm.clone(), self.backends(vm, one, &blocked))).collect(),
+            by_vm: self.services().iter().map(|(vm, one)| (vm.clone(), self.backends_for(node, vm, one))).collect(),
             departures: self.departures().map(|(_, departure)| departure).collect(),
             stop_delays: self.stop_delays(node),
             holdings: self.floating_on(node).collect(),

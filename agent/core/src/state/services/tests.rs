@@ -81,6 +81,30 @@ fn a_replica_leaves_when_it_is_unready_or_its_host_is_unreachable() {
 }
 
 #[test]
+fn the_last_replica_stays_while_it_is_paused_or_unreachable_until_it_stops_or_is_fenced() {
+    for is_fenced in [false, true] {
+        let mut fixture = running(json!({ "web": service() }));
+        let host = fixture.node_of("web-2").unwrap();
+        fixture.report("web-1", InstancePhase::Unready);
+        fixture.report("web-2", InstancePhase::Paused);
+        assert_eq!(ready(&fixture), [0]);
+        fixture.report("web-0", InstancePhase::Unready);
+        assert_eq!(ready(&fixture), [2]);
+        fixture.report("web-2", InstancePhase::Running);
+        fixture.set_alive(host, false);
+        assert_eq!(ready(&fixture), [2]);
+        let (name, settings) = fixture.state.services().first_key_value().unwrap();
+        assert_eq!(fixture.state.backends(name, settings).ready().count(), 0, "status shows what is observed");
+        if is_fenced {
+            fixture.lose_node(host);
+        } else {
+            offer(&mut fixture, vm("web", 2), json!({ "web": service() }));
+        }
+        assert!(ready(&fixture).is_empty());
+    }
+}
+
+#[test]
 fn an_update_and_a_scale_down_wait_for_all_reachable_hosts() {
     for changed in [vm("next", 3), vm("web", 2)] {
         let mut fixture = running(json!({ "web": service() }));

@@ -1,7 +1,5 @@
 //! The addresses and the ready replicas of services, and their problems.
 
-use std::collections::BTreeSet;
-
 use blixard_core::manifest::PublishedPort;
 use blixard_core::service::Backends;
 use blixard_core::state::{Rollout, State};
@@ -15,7 +13,7 @@ pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
     let mut services = Vec::new();
     let mut problems: Vec<_> = floating::leftovers(state).collect();
     for (vm, service) in state.services() {
-        let backends = state.backends(vm, service, &BTreeSet::new());
+        let backends = state.backends(vm, service);
         let network = service.network.as_deref().and_then(|name| state.private_networks().get_key_value(name));
         let domain = network.filter(|_| service.internal).map(|(name, _)| name.domain());
         services.push(proto::Service {
@@ -46,7 +44,7 @@ fn published(state: &State, port: PublishedPort) -> proto::PublishedPort {
 fn problem(state: &State, vm: &VmName, backends: &Backends) -> Option<Problem> {
     let subject = Subject::Vm(vm.as_str());
     if backends.ready().next().is_none() {
-        let message = format!("the service {vm} has no ready replica, so it refuses connections");
+        let message = format!("the service {vm} has no ready replica");
         let hint = match state.desired_replicas(vm) {
             0 => format!("run `blixard vm start {vm}`, or remove the service"),
             _ => format!("see `blixard explain {vm}`"),
