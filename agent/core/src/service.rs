@@ -5,7 +5,8 @@
 //! 1. A host sends a new connection only to a replica that is ready in its directory, and refuses it if none is.
 //!    While no replica is known to be ready and reachable, those count that have not failed a check, stopped or been fenced.
 //! 2. A change of the ready replicas moves no open TCP connection.
-//! 3. A voluntary stop waits until the reachable hosts have applied it, for a bounded time, and then for open requests.
+//! 3. A voluntary stop waits until all hosts that are reachable or have a lease have applied it, for a bounded time,
+//!    and then for open requests.
 //! 4. No two hosts have the same floating address; see [`floating`].
 //! 5. A published port never takes the place of one that a host listens on.
 
@@ -67,7 +68,7 @@ pub struct Departure {
 /// What the stop or the update of a replica waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StopDelay {
-    /// Whether all reachable hosts have reported the departure.
+    /// Whether all hosts that are reachable or have a lease have reported the departure.
     pub is_confirmed: bool,
     pub leave_seconds: u16,
 }

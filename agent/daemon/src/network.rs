@@ -88,7 +88,7 @@ pub fn spawn(
         facts: watch::Sender::new(Facts {
             endpoint: status.endpoint,
             faults,
-            services: service_report(&status),
+            services: service_report(&status, boot_time::now()),
             firewalls: firewall_report(&status, None),
             ..Facts::default()
         }),
@@ -154,14 +154,14 @@ fn firewall_report(status: &Status, error: Option<&str>) -> Option<Box<FirewallR
     (report != FirewallReport::default()).then(|| Box::new(report))
 }
 
-fn service_report(status: &Status) -> Option<Box<ServiceReport>> {
+fn service_report(status: &Status, now: BootTime) -> Option<Box<ServiceReport>> {
     let mut report = status.services.clone()?;
     // An address expires without the tap service, or stays.
     report.held.retain(|ip| UdpSocket::bind((*ip, 0)).is_ok());
-    if status.is_expired(boot_time::now()) {
-        // The kernel continues to forward, and only the tap service could release an address.
-        let kept = ServiceReport { attached: report.held.clone(), held: report.held, ..ServiceReport::default() };
-        return (!kept.held.is_empty()).then(|| Box::new(kept));
+    if status.is_expired(now) {
+        // The kernel continues to forward, so stops still wait for this host. Only the tap service could move an address.
+        report.attached.clone_from(&report.held);
+        report.released.clear();
     }
     Some(Box::new(report))
 }
@@ -257,7 +257,7 @@ impl Network {
             self.update_facts(|facts| {
                 facts.firewalls = firewall_report(&status, firewall_error.as_deref());
                 facts.endpoint = status.endpoint;
-                facts.services = service_report(&status);
+                facts.services = service_report(&status, boot_time::now());
                 facts.networks =
                     directory.borrow().networks.keys().filter(|name| status.has_network(name)).cloned().collect();
             });
@@ -274,4 +274,16 @@ impl Network {
 async fn look_up(name: &Address) -> Option<Address> {
     let lowest: SocketAddr = tokio::net::lookup_host(name.as_str()).await.ok()?.min()?;
     lowest.to_string().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_with_an_expired_status_still_forwards_but_takes_no_floating_address() {
+        let mut status = Status::default();
+        status.services = Some(ServiceReport { attached: [[192, 0, 2, 80].into()].into(), ..ServiceReport::default() });
+        assert_eq!(service_report(&status, status.updated_at.after(Duration::from_secs(99))), Some(Box::default()));
+    }
 }

@@ -187,7 +187,7 @@ impl State {
 
     /// Returns whether an entry may have changed the directories of hosts that it does not otherwise concern.
     pub(super) fn may_change_directories(&self, dirty: &Dirty) -> bool {
-        let has_moves = !(dirty.instances.is_empty() && dirty.node_liveness.is_empty());
+        let has_moves = !(dirty.instances.is_empty() && dirty.node_liveness.is_empty() && dirty.leases.is_empty());
         let lists_instances =
             !(self.private_networks().is_empty() && self.services().is_empty()) || self.may_have_firewalls();
         self.level() >= Some(SINCE)

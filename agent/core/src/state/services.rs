@@ -160,13 +160,24 @@ impl State {
 
     /// Returns the replicas that have left their services, with their hosts.
     pub(super) fn departures(&self) -> impl Iterator<Item = (NodeId, Departure)> {
-        self.services().keys().flat_map(|vm| self.instances_of(vm)).filter_map(|(id, instance)| {
+        self.services().keys().flat_map(|vm| self.instances_of(vm)).filter_map(|(_, instance)| {
             let placement = instance.placement.as_ref()?;
-            let is_stop = placement.stopping;
-            let is_update = placement.health() == Health::Starting && !placement.replaced_runners.is_empty();
-            let generation = placement.unit.generation;
-            (is_stop || is_update).then(|| (placement.node, Departure { instance: id.clone(), generation, is_stop }))
+            Some((placement.node, departure(placement)?))
         })
+    }
+
+    /// Returns the hosts that may still send new connections to a replica that has left its service.
+    pub fn hosts_delaying(&self, placement: &Placement) -> Vec<NodeId> {
+        let departure = departure(placement).filter(|left| self.services().contains_key(&left.instance.vm));
+        departure.map(|departure| self.unconfirmed(&departure).collect()).unwrap_or_default()
+    }
+
+    /// Returns the hosts that have yet to report a departure. An unreachable one may only be slow, until its lease ends.
+    fn unconfirmed(&self, departure: &Departure) -> impl Iterator<Item = NodeId> {
+        let forwarding = self.nodes.iter().filter(|(id, node)| self.is_alive(**id) || node.lease.arming().is_some());
+        forwarding
+            .map(|(id, _)| *id)
+            .filter(|id| self.service_report(*id).is_some_and(|report| !report.departed.contains(departure)))
     }
 
     pub fn stop_delays(&self, node: NodeId) -> BTreeMap<InstanceId, StopDelay> {
@@ -174,8 +185,7 @@ impl State {
             return received.services.stop_delays.clone();
         }
         let delays = self.departures().filter(|(host, _)| *host == node).map(|(_, departure)| {
-            let mut reports = self.alive_nodes().filter_map(|other| self.service_report(other));
-            let is_confirmed = reports.all(|report| report.departed.contains(&departure));
+            let is_confirmed = self.unconfirmed(&departure).next().is_none();
             let leave_seconds = self.services()[&departure.instance.vm].leave_seconds;
             (departure.instance, StopDelay { is_confirmed, leave_seconds })
         });
@@ -194,6 +204,13 @@ impl State {
             epoch: self.nodes.get(&node).map(|member| member.lease.epoch).unwrap_or_default(),
         }
     }
+}
+
+fn departure(placement: &Placement) -> Option<Departure> {
+    let is_stop = placement.stopping;
+    let is_update = placement.health() == Health::Starting && !placement.replaced_runners.is_empty();
+    let generation = placement.unit.generation;
+    (is_stop || is_update).then(|| Departure { instance: placement.unit.instance.clone(), generation, is_stop })
 }
 
 fn refusal(vm: &VmName, field: &str, violation: ServiceViolation) -> Refusal {

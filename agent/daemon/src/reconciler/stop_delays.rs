@@ -10,12 +10,34 @@ use blixard_core::service::StopDelay;
 use blixard_core::types::InstanceId;
 use blixard_core::unit::{Observed, UnitPhase};
 
-/// How long a stop waits for hosts that count as reachable, but do not report that the replica has left.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stop waits for hosts to report that the replica has left. Such a host loses requests from then on, so this
+/// must outlast an overload, an election or a restart of its tap service.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// When each delay ends.
 #[derive(Default)]
-pub struct StopDelays(BTreeMap<InstanceId, Instant>);
+pub struct StopDelays(BTreeMap<InstanceId, Wait>);
+
+struct Wait {
+    timeout_at: Instant,
+    /// Since when all hosts have confirmed, or else the timeout.
+    left_at: Instant,
+    end: Instant,
+}
+
+impl Wait {
+    fn new(now: Instant) -> Self {
+        let timeout_at = now + CONFIRMATION_TIMEOUT;
+        Self { timeout_at, left_at: timeout_at, end: timeout_at }
+    }
+
+    /// A host that returns without having confirmed prolongs the wait, unless that is over.
+    fn update(&mut self, delay: StopDelay, now: Instant) {
+        if now < self.end {
+            self.left_at = if delay.is_confirmed { self.left_at.min(now) } else { self.timeout_at };
+            self.end = self.left_at + Duration::from_secs(delay.leave_seconds.into());
+        }
+    }
+}
 
 impl StopDelays {
     /// Removes the changes that have to wait from `actions`.
@@ -26,19 +48,18 @@ impl StopDelays {
         delays: &BTreeMap<InstanceId, StopDelay>,
         now: Instant,
     ) {
-        let before = std::mem::take(&mut self.0);
+        let mut before = std::mem::take(&mut self.0);
         for id in actions.iter().filter_map(interrupted) {
             let is_running = observed.vms.get(id).is_some_and(|vm| vm.phase == UnitPhase::Running);
             let Some(delay) = delays.get(id).filter(|_| is_running) else { continue };
-            let left_at = if delay.is_confirmed { now } else { now + CONFIRMATION_TIMEOUT };
-            let end = left_at + Duration::from_secs(delay.leave_seconds.into());
-            self.0.insert(id.clone(), before.get(id).map_or(end, |known| end.min(*known)));
+            let wait = self.0.entry(id.clone()).or_insert_with(|| before.remove(id).unwrap_or_else(|| Wait::new(now)));
+            wait.update(*delay, now);
         }
-        actions.retain(|action| interrupted(action).and_then(|id| self.0.get(id)).is_none_or(|end| *end <= now));
+        actions.retain(|action| interrupted(action).and_then(|id| self.0.get(id)).is_none_or(|wait| wait.end <= now));
     }
 
     pub fn next_deadline(&self, since: Instant) -> Option<Instant> {
-        self.0.values().copied().filter(|end| *end > since).min()
+        self.0.values().map(|wait| wait.end).filter(|end| *end > since).min()
     }
 }
 
@@ -58,17 +79,17 @@ mod tests {
 
     use super::*;
 
-    /// Returns the second in which a unit in this phase is stopped, if the hosts confirm in the second `confirmed`.
-    fn stopped_at(phase: UnitPhase, confirmed: u64) -> Option<u64> {
+    /// Returns the second in which a unit in this phase is stopped, if the hosts confirm in these seconds.
+    fn stopped_at(phase: UnitPhase, is_confirmed: impl Fn(u64) -> bool) -> Option<u64> {
         let id: InstanceId = "web-0".parse().unwrap();
         let vm = ObservedVm { phase, installed: None, restarts: 0, last_exit: None };
         let observed = Observed { vms: [(id.clone(), vm)].into(), ..Observed::default() };
         let began = Instant::now();
         let mut delays = StopDelays::default();
-        (0..60).find(|second| {
+        (0..99).find(|second| {
             let mut actions =
                 vec![UnitAction { change: UnitChange::StopVm(id.clone()), reason: Reason::NotPlacedHere }];
-            let delay = StopDelay { is_confirmed: *second >= confirmed, leave_seconds: 10 };
+            let delay = StopDelay { is_confirmed: is_confirmed(*second), leave_seconds: 10 };
             delays.hold_back(
                 &mut actions,
                 &observed,
@@ -81,7 +102,15 @@ mod tests {
 
     #[test]
     fn open_requests_get_their_time_after_the_confirmation_or_its_timeout() {
-        assert_eq!([0, 3, 99].map(|confirmed| stopped_at(UnitPhase::Running, confirmed)), [10, 13, 15].map(Some));
-        assert_eq!(stopped_at(UnitPhase::Inactive, 99), Some(0));
+        for (confirmed, stopped) in [(0, 10), (3, 13), (40, 50), (65, 70), (99, 70)] {
+            assert_eq!(stopped_at(UnitPhase::Running, |second| second >= confirmed), Some(stopped));
+        }
+        assert_eq!(stopped_at(UnitPhase::Inactive, |_| false), Some(0));
+    }
+
+    #[test]
+    fn a_host_that_returns_is_awaited_again_within_the_timeout() {
+        assert_eq!(stopped_at(UnitPhase::Running, |second| !(2..20).contains(&second)), Some(30));
+        assert_eq!(stopped_at(UnitPhase::Running, |second| second % 2 == 0), Some(70));
     }
 }

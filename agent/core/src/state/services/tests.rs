@@ -105,7 +105,7 @@ fn the_last_replica_stays_while_it_is_paused_or_unreachable_until_it_stops_or_is
 }
 
 #[test]
-fn an_update_and_a_scale_down_wait_for_all_reachable_hosts() {
+fn an_update_and_a_scale_down_wait_for_each_host_until_it_is_fenced() {
     for changed in [vm("next", 3), vm("web", 2)] {
         let mut fixture = running(json!({ "web": service() }));
         offer(&mut fixture, changed, json!({ "web": service() }));
@@ -119,6 +119,8 @@ fn an_update_and_a_scale_down_wait_for_all_reachable_hosts() {
         }
         assert!(!assigned(&fixture, host.0).stop_delays(host)[&leaving].is_confirmed);
         fixture.decide(Command::SetNodeAlive { node: NodeId(late), alive: false });
+        assert_eq!(fixture.state.hosts_delaying(fixture.state.placement(&leaving).unwrap()), [NodeId(late)]);
+        fixture.lose_node(late);
         assert!(assigned(&fixture, host.0).stop_delays(host)[&leaving].is_confirmed);
     }
 }

@@ -93,7 +93,7 @@ const fn text(unfit: Unfit) -> &'static str {
         Unfit::Unreachable => "unreachable",
         Unfit::Draining => "drained",
         Unfit::Unreported => "no report from the tap service",
-        Unfit::NotAttached => "not a free address of a connected subnet, or no forwarding",
+        Unfit::NotAttached => "not a free address of a connected subnet, no forwarding, or no tap service",
         Unfit::NoLease => "no lease",
         Unfit::TunnelBroken => "no working tunnel to a ready replica",
     }

@@ -227,6 +227,11 @@ fn shown_state(
     if placement.stopping && state.shutdown().is_some() {
         return (shown, placement.phase_since, StopReason::ClusterShutdown.to_string());
     }
+    let late = state.hosts_delaying(placement);
+    if !late.is_empty() && placement.message.is_empty() {
+        let reason = format!("leaving its service; not yet confirmed by {}", state.names_of(&late));
+        return (shown, placement.phase_since, reason);
+    }
     if placement.stopping && inner.target_node() == Some(placement.node) {
         return (shown, placement.phase_since, "restarting on the same host".to_owned());
     }
