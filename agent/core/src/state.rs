@@ -43,6 +43,7 @@ mod sessions;
 mod storage;
 mod table;
 mod traces;
+mod uplinks;
 mod workload;
 
 pub use assignment::{Assignment, AssignmentError};

@@ -59,6 +59,7 @@ mod registration;
 mod relay_facts;
 mod role;
 mod runner_inventory;
+mod uplinks;
 mod watchdog;
 
 use data::Data;

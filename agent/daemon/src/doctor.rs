@@ -282,7 +282,10 @@ fn bridge(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
             format!("bridge {name} does not exist, so VMs with a tap cannot start on the host"),
             format!("declare networking.bridges.{name}, or change services.blixard.settings.vms.bridge"),
         ),
-        (_, false) => fault(format!("bridge {name} is down"), format!("run `ip link set {name} up` on the host")),
+        (_, false) => fault(
+            format!("bridge {name} is down, or its uplink has no carrier"),
+            format!("check the cable, or run `ip link set {name} up` on the host"),
+        ),
         _ if uplinks.is_empty() && cluster.hosts.len() > 1 => warning(
             format!("bridge {name} has no uplink, so a VM that moves to the host is unreachable"),
             format!(

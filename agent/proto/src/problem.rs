@@ -121,6 +121,7 @@ problem_codes! {
     SpoofingDetected = "spoofing-detected", Notice;
     AntiSpoofingFailed = "anti-spoofing-failed", Error;
     NetworkUnavailable = "network-unavailable", Error;
+    UplinkDown = "uplink-down", Error;
     TunnelBroken = "tunnel-broken", Error;
     TunnelFragments = "tunnel-fragments", Notice;
     ServiceUnavailable = "service-unavailable", Error;

@@ -17,6 +17,9 @@ use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, Nod
 /// Maximum number of addresses that a host registers.
 pub const MAX_HOST_ADDRESSES: usize = 64;
 
+/// See [`NodeInfo::set_unplugged`].
+const UNPLUGGED_PREFIX: &str = "/dev/null/unplugged/";
+
 /// A host that requests membership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewNode {
@@ -85,6 +88,20 @@ impl NodeInfo {
     /// Creates a description with these resources, this system type, and defaults for all other fields.
     pub fn new(resources: Resources, system: &str) -> Self {
         Self { resources, system: system.to_owned(), ..Self::default() }
+    }
+
+    /// Records that the host's uplink to a LAN has no carrier.
+    ///
+    /// The released format has no field for that. It is stored as a file that cannot exist, which released agents ignore.
+    pub fn set_unplugged(&mut self, lan: &str) {
+        self.capabilities.insert(Need::File(format!("{UNPLUGGED_PREFIX}{lan}")));
+    }
+
+    pub fn unplugged_lans(&self) -> impl Iterator<Item = &str> {
+        self.capabilities.range(Need::File(UNPLUGGED_PREFIX.to_owned())..).map_while(|need| match need {
+            Need::File(path) => path.strip_prefix(UNPLUGGED_PREFIX),
+            _ => None,
+        })
     }
 
     /// Returns the number of CPUs if one instance with `vcpus` would exceed it despite the overcommit.

@@ -127,7 +127,8 @@ impl State {
             return self.tunnel(node).and_then(|tunnel| tunnel.faults.get(&placement.node))
                 != Some(&PathFault::Blocked);
         }
-        true
+        let network = service.network.as_deref();
+        node == placement.node || ![node, placement.node].iter().any(|end| self.is_unplugged(*end, placement, network))
     }
 
     fn backends_with(&self, vm: &VmName, service: &Service, is_ready: impl Fn(&Placement) -> bool) -> Backends {

@@ -39,6 +39,11 @@ impl Need {
         matches!(self, Self::Network(_))
     }
 
+    /// Returns the name of a bridge, or of the link of a macvtap.
+    pub fn lan(&self) -> Option<&str> {
+        if let Self::Bridge(name) | Self::Link(name) = self { Some(name) } else { None }
+    }
+
     /// Returns the mount point of the first shared storage among `needs`.
     pub fn mount_point(needs: &[Self]) -> Option<&str> {
         needs.iter().find_map(|need| if let Self::Mount(path) = need { Some(path.as_str()) } else { None })

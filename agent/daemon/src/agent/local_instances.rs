@@ -162,7 +162,7 @@ fn examine(
         let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
         proto::Bridge {
             exists,
-            up,
+            up: up && !devices::is_unplugged(&name),
             mtu,
             uplinks: uplinks.into_iter().collect(),
             taps: taps.into_iter().collect(),

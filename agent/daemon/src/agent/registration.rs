@@ -27,7 +27,7 @@ use super::file_access::{self, Readable};
 use super::huge_pages::withheld_at_start_mib;
 use super::peer_store::has_departed;
 use super::role::{HostContext, LeaseLink};
-use super::{AgentError, runner_inventory};
+use super::{AgentError, runner_inventory, uplinks};
 use crate::api::PortStatus;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::relay::RelayLink;
@@ -84,7 +84,12 @@ pub fn start_reconciler<U: Units, F>(
     tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(&units), api.clone(), outputs));
     let network::Outputs { facts: network, problems: network_problems, directory } =
         network::spawn(handle.clone(), config.name().clone(), run_dir.clone(), registered.subscribe(), tasks);
+    let (carriers, unplugged) = watch::channel(uplinks::Unplugged::new());
+    let (of_uplinks, uplink_problems) = watch::channel(Vec::new());
+    tasks.spawn(uplinks::monitor(handle.clone(), config.clone(), carriers, of_uplinks));
+    let default_bridge = config.vms.bridge.clone();
     let mut sources = Sources {
+        unplugged: unplugged.clone(),
         network: network.clone(),
         held: held.clone(),
         ports,
@@ -97,6 +102,7 @@ pub fn start_reconciler<U: Units, F>(
         missing_runners,
         notifier.problems(),
         network_problems,
+        uplink_problems,
         manifest_problems.subscribe(),
     ];
     host_report::spawn(handle, &units, config, api, problems, tasks);
@@ -133,6 +139,9 @@ pub fn start_reconciler<U: Units, F>(
             firewalls: network.firewalls.filter(|_| understands >= blixard_core::network::SINCE),
             ..offered.clone()
         };
+        if understands >= blixard_core::network::SINCE {
+            uplinks::register(&mut info, default_bridge.as_deref(), &unplugged.borrow());
+        }
         if detects_memory {
             info.resources.memory_mib = info.resources.memory_mib.saturating_sub(*huge_pages.borrow());
         }
@@ -194,6 +203,7 @@ fn identify_storage(own: &Handle, run_dir: &RunDir, met: &mut BTreeSet<Need>) ->
 
 /// The parts of a registration that other tasks keep up to date.
 struct Sources {
+    unplugged: watch::Receiver<uplinks::Unplugged>,
     network: watch::Receiver<network::Facts>,
     held: watch::Receiver<HeldLease>,
     ports: watch::Receiver<PortStatus>,
@@ -205,7 +215,7 @@ struct Sources {
 /// Waits until this host has changed and must register again. Returns false if the node has stopped.
 async fn next_registration(
     own: &Handle,
-    Sources { network, held, ports, readable, runners, huge_pages }: &mut Sources,
+    Sources { unplugged, network, held, ports, readable, runners, huge_pages }: &mut Sources,
     run_dir: &RunDir,
     registration: impl Fn() -> Command,
     accepted: &Command,
@@ -237,6 +247,7 @@ async fn next_registration(
         let changed = tokio::select! {
             changed = held.changed() => changed,
             changed = network.changed() => changed,
+            changed = unplugged.changed() => changed,
             changed = ports.changed() => changed,
             changed = readable.changed() => changed,
             changed = runners.changed() => changed,

@@ -177,6 +177,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::HostAddressClaimed
         | Code::AntiSpoofingFailed
         | Code::NetworkUnavailable
+        | Code::UplinkDown
         | Code::TunnelBroken
         | Code::ServiceDegraded
         | Code::FirewallNotEnforced

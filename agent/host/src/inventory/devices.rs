@@ -6,6 +6,8 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::net::link;
+
 /// The sysfs directory of device classes.
 pub const CLASSES: &str = "/sys/class";
 /// The kernel's network settings.
@@ -46,6 +48,24 @@ pub fn bridge(classes: &Path, name: &str) -> Option<Bridge> {
     let (taps, uplinks) = ports.partition(|(port, _)| link(port).join("tun_flags").exists());
     let flags = u32::from_str_radix(value(&link(name), "flags").trim_start_matches("0x"), 16).unwrap_or_default();
     link(name).join("bridge").exists().then(|| Bridge { up: flags & IFF_UP != 0, mtu: mtu(name), uplinks, taps })
+}
+
+/// Returns whether a bridge or an interface has an uplink, but no carrier from it.
+pub fn is_unplugged(name: &str) -> bool {
+    has_uplink(Path::new(CLASSES), name) && !link::is_connected(name)
+}
+
+/// An interface is its own uplink. A bridge has one if a port is not a tap.
+fn has_uplink(classes: &Path, name: &str) -> bool {
+    let links = classes.join("net");
+    match fs::read_dir(links.join(name).join("brif")) {
+        // A tap that is being deleted has lost both files.
+        Ok(ports) => ports
+            .flatten()
+            .map(|port| links.join(port.file_name()))
+            .any(|port| !port.join("tun_flags").exists() && port.join("carrier").exists()),
+        Err(_) => links.join(name).exists(),
+    }
 }
 
 /// Returns the macvtap links on which the host itself has IPv6 enabled.
@@ -125,6 +145,16 @@ mod tests {
             write(&format!("sys/ipv6/conf/{link}/disable_ipv6"), disabled);
         }
         assert_eq!(ipv6_macvtaps(&classes, &sysctls), ["on"]);
+    }
+
+    #[test]
+    fn a_bridge_with_only_taps_has_no_uplink_to_lose() {
+        let classes = tempfile::tempdir().unwrap();
+        for path in ["lan/brif/eth0", "vms/brif/tap0", "eth0/carrier", "tap0/carrier", "tap0/tun_flags"] {
+            fs::create_dir_all(classes.path().join("net").join(path)).unwrap();
+        }
+        let found = ["lan", "eth0", "vms", "missing"].map(|name| has_uplink(classes.path(), name));
+        assert_eq!(found, [true, true, false, false]);
     }
 
     #[test]

@@ -68,6 +68,9 @@ with subtest("after the bridge is recreated, the VM is reattached and announced 
     wait_for("the announcement", lambda: beta.succeed("nft list table netdev heard"), lambda heard: "packets 0" not in heard)
     wait_for_address(beta)
 
+# The agent notices this during the next subtests.
+beta.succeed("ip link set neighbour down")
+
 with subtest("the VM can use any address except those that another VM may be assigned"):
     for ip, can in (("10.7.0.101", False), ("10.7.0.9", True)):
         inside = f"blixard ssh db 'ip addr add {ip}/24 dev eth0; arping -U -c 1 -I eth0 {ip}' >&2"
@@ -79,3 +82,9 @@ with subtest("the VM keeps its address on another host"):
     add_secret(alpha)
     beta.succeed("blixard node drain beta", timeout=MAX_WAIT)
     wait_for_address(alpha)
+
+with subtest("a pulled cable is reported and keeps the VM away, unlike a bridge without an uplink"):
+    assert "beta has no carrier on br-dmz" in wait_for_problem(alpha, "uplink-down")["message"]
+    assert "alpha has no carrier" not in str(status(alpha)["problems"])
+    alpha.succeed("blixard node uncordon beta")
+    assert "no carrier on the network br-dmz" in alpha.fail("blixard vm move db-0 --to beta 2>&1")

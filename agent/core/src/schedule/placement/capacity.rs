@@ -183,8 +183,8 @@ impl Capacity {
     ) -> Result<(), UnfitReason> {
         let Some(member) = state.nodes().get(&node) else { return report(UnfitReason::NotRegistered) };
         check_host(state, node, member, request.demand(), &mut |reason| match reason {
-            // The instance still reaches the outside, and the other VMs there.
-            UnfitReason::CutOff(_) if has_only_usable_volumes(state, id, node) => Ok(()),
+            // The instance still reaches its other networks, and the other VMs there.
+            UnfitReason::CutOff(_) | UnfitReason::Unplugged(_) if has_only_usable_volumes(state, id, node) => Ok(()),
             reason => report(reason),
         })?;
         let request = request.resources;

@@ -3,6 +3,7 @@
 
 use super::neighbours::Tenancy;
 use crate::command::NodeInfo;
+use crate::manifest::networks::DEFAULT_LAN;
 use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Node, Placement, StartBlocker, State};
 use crate::types::{
@@ -52,6 +53,8 @@ pub enum UnfitReason {
     Lacks(Need),
     /// The node's tunnel does not reach this host.
     CutOff(NodeName),
+    /// The node's uplink to this LAN has no carrier.
+    Unplugged(String),
     /// The VM has a firewall, and the node fails to install such rules.
     CannotFilter,
     /// The node lacks the instance's runner, and has failed to fetch it.
@@ -118,6 +121,8 @@ pub(crate) struct Requirements {
     /// The runner, if some nodes cannot get it. Otherwise the replicas of a VM have equal requirements.
     pub scarce_runner: Option<StorePath>,
     pub has_firewall: bool,
+    /// Whether the cluster assigns the instance an address in the default LAN.
+    pub has_default_address: bool,
 }
 
 impl Requirements {
@@ -144,6 +149,7 @@ impl Request {
             failover: state.failover(spec),
             scarce_runner,
             has_firewall: state.has_firewall(&id.vm),
+            has_default_address: spec.addresses.iter().any(|network| network == DEFAULT_LAN),
         };
         Self { requirements, resources: state.request(spec) }
     }
@@ -151,11 +157,13 @@ impl Request {
     /// Returns what an instance needs to continue as it is placed. A migration has its own check of the runners.
     pub fn to_continue(state: &State, placement: &Placement) -> Self {
         let constraints = placement.constraints.clone();
+        let addresses = state.instances()[&placement.unit.instance].addresses();
         let requirements = Requirements {
             constraints,
             failover: placement.unit.failover,
             scarce_runner: None,
             has_firewall: state.has_firewall(&placement.unit.instance.vm),
+            has_default_address: addresses.iter().any(|assigned| assigned.network == DEFAULT_LAN),
         };
         Self { requirements, resources: placement.reserved }
     }
@@ -222,15 +230,19 @@ pub(crate) fn check_host(
         Some(status) => report(UnfitReason::NotAlive { since: status.since })?,
         None => report(UnfitReason::NotRegistered)?,
     }
-    let Requirements { constraints, failover, scarce_runner, has_firewall } = match needs {
+    let requirements = match needs {
         Demand::OfTask(labels) => return check_labels(info, labels, report),
         Demand::OfInstance(requirements) => requirements,
     };
+    let Requirements { constraints, failover, scarce_runner, has_firewall, .. } = requirements;
     check_constraints(node, constraints, report)?;
     if constraints.host.is_none()
         && let Some(peer) = state.cut_off_from(id, &constraints.needs)
     {
         report(UnfitReason::CutOff(state.nodes()[&peer].name.clone()))?;
+    }
+    if let Some(lan) = lan_only_elsewhere(state, id, requirements) {
+        report(UnfitReason::Unplugged(lan.to_owned()))?;
     }
     if *has_firewall && state.cannot_filter(id) {
         report(UnfitReason::CannotFilter)?;
@@ -246,6 +258,21 @@ pub(crate) fn check_host(
         report(UnfitReason::OldFence)?;
     }
     Ok(())
+}
+
+/// Returns a LAN of an instance that `node` has lost, if another suitable host has lost none.
+///
+/// That host may be full or drained. A drain then waits, instead of moving a VM to where no client reaches it.
+fn lan_only_elsewhere<'a>(state: &'a State, node: NodeId, requirements: &Requirements) -> Option<&'a str> {
+    let Requirements { constraints, has_default_address, .. } = requirements;
+    let unplugged = |host| state.unplugged_lan(host, &constraints.needs, *has_default_address);
+    let lan = unplugged(node)?;
+    let mut connected = state.alive_nodes().filter(|other| unplugged(*other).is_none());
+    let has_alternative = connected.any(|other| {
+        state.node_info(other).is_some_and(|info| info.resources.cpus > 0)
+            && check_constraints(&state.nodes()[&other], constraints, &mut Err).is_ok()
+    });
+    has_alternative.then_some(lan)
 }
 
 pub(crate) fn check_constraints(node: &Node, constraints: &Constraints, report: Report<'_>) -> Result<(), UnfitReason> {

@@ -82,6 +82,7 @@ impl State {
                     || known.tunnel != info.tunnel
                     || known.services != info.services
                     || known.firewalls != info.firewalls
+                    || known.unplugged_lans().ne(info.unplugged_lans())
             });
         if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);

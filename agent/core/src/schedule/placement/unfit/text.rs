@@ -45,6 +45,7 @@ impl fmt::Display for UnfitReason {
             Self::Lacks(Need::Network(name)) => write!(f, "has not set up the private network {name}"),
             Self::Lacks(Need::Usb(device)) => write!(f, "has no USB device {device} that VMs can use"),
             Self::CutOff(peer) => write!(f, "its tunnel to {peer} does not work"),
+            Self::Unplugged(lan) => write!(f, "has no carrier on the network {lan}"),
             Self::CannotFilter => write!(f, "cannot install firewall rules"),
             Self::DiskFull => write!(f, "its disk is full"),
             Self::NoDefaultBridge => write!(f, "lacks its default bridge"),
@@ -98,6 +99,7 @@ impl UnfitReason {
                 )
             }
             Self::CutOff(_) => "repair the tunnel as `blixard status` describes".to_owned(),
+            Self::Unplugged(_) => format!("check the cable and the switch port of {host}"),
             Self::CannotFilter => format!("see `journalctl -u blixard-taps` on {host}"),
             Self::DiskFull => format!("free some disk space on {host}"),
             Self::NoDefaultBridge => format!("create the bridge that vms.bridge names on {host}"),

@@ -272,9 +272,9 @@ impl Copies<'_> {
         if obstacle == UnfitReason::Leaving && awaited_copies(state, standby.node).any(|awaited| awaited == id) {
             return None;
         }
-        if matches!(obstacle, UnfitReason::CutOff(_)) {
+        if matches!(obstacle, UnfitReason::CutOff(_) | UnfitReason::Unplugged(_)) {
             let message = format!("a failover would cut {id} off from other VMs: {host}: {obstacle}");
-            return Some(self.new_problem(ProblemCode::StandbyUnavailable, message, "repair the tunnel".to_owned()));
+            return Some(self.new_problem(ProblemCode::StandbyUnavailable, message, obstacle.remedy(id, &host)));
         }
         let hint = if matches!(obstacle, UnfitReason::Cordoned | UnfitReason::Draining) {
             format!("run `blixard node uncordon {host}` when its maintenance is over")

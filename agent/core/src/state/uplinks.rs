@@ -1,0 +1,35 @@
+//! Which VMs a pulled LAN cable affects. A LAN has the name of its bridge or macvtap link, or is the default one.
+//!
+//! The invariants are:
+//!
+//! 1. A lost carrier stops and moves no instance: the host still meets the VM's needs.
+//! 2. It keeps an instance off a host only if the instance is free to choose, and another suitable host has its LANs.
+//! 3. A host forwards across a pulled cable, its own included, only if it has no other replica.
+
+use super::{Placement, State};
+use crate::manifest::networks::DEFAULT_LAN;
+use crate::types::{Need, NodeId};
+
+impl State {
+    /// Returns a LAN that `node` has lost, of a VM with these needs.
+    ///
+    /// Only the runner shows whether a VM has a tap on the default bridge. That is assumed if the VM has an address from
+    /// the cluster there, or names no other network.
+    pub(crate) fn unplugged_lan(&self, node: NodeId, needs: &[Need], has_default_address: bool) -> Option<&str> {
+        self.node_info(node)?.unplugged_lans().find(|lan| match *lan {
+            DEFAULT_LAN => has_default_address || !needs.iter().any(|need| need.is_network() || need.lan().is_some()),
+            named => needs.iter().any(|need| need.lan() == Some(named)),
+        })
+    }
+
+    /// Returns whether `node` has lost the LAN of a replica's service. If that names no `network`, any of the VM's counts.
+    pub(super) fn is_unplugged(&self, node: NodeId, placement: &Placement, network: Option<&str>) -> bool {
+        match network {
+            Some(name) => self.node_info(node).is_some_and(|info| info.unplugged_lans().any(|lan| lan == name)),
+            None => self.unplugged_lan(node, &placement.constraints.needs, false).is_some(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
