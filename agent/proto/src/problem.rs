@@ -122,6 +122,7 @@ problem_codes! {
     FirewallFlowsFull = "firewall-flows-full", Notice;
     AntiSpoofingFailed = "anti-spoofing-failed", Error;
     NetworkUnavailable = "network-unavailable", Error;
+    UplinkDown = "uplink-down", Error;
     TunnelBroken = "tunnel-broken", Error;
     TunnelFragments = "tunnel-fragments", Notice;
     ServiceUnavailable = "service-unavailable", Error;

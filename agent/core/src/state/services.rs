@@ -12,6 +12,16 @@ use crate::service::{Backends, Departure, Replica, ServiceDirectory, ServiceRepo
 use crate::types::{InstanceId, NodeId, VmName};
 use crate::unit::VmUnit;
 
+/// How likely a replica is to answer a connection, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Prospect {
+    Ready,
+    /// It is paused, or was ready when its host became unreachable.
+    Unknown,
+    /// The path to it has a fault.
+    CutOff,
+}
+
 impl State {
     pub fn services(&self) -> &Services {
         const NONE: &Services = &Services::new();
@@ -82,17 +92,54 @@ impl State {
         service.network.as_deref().is_some_and(|name| self.private_networks().contains_key(name))
     }
 
-    /// Returns the replicas of a service, as a host that has no tunnel to the hosts in `blocked` can use them.
-    pub fn backends(&self, vm: &VmName, service: &Service, blocked: &BTreeSet<NodeId>) -> Backends {
+    /// Returns the replicas of a service with their observed readiness, on which problems and metrics are based.
+    pub fn backends(&self, vm: &VmName, service: &Service) -> Backends {
+        self.backends_with(vm, service, |placement| self.prospect(placement) == Some(Prospect::Ready))
+    }
+
+    /// Returns the replicas of a service for the directory of `node`, in which those with the best prospect are ready.
+    fn backends_for(&self, node: NodeId, vm: &VmName, service: &Service) -> Backends {
+        let prospect = |placement: &Placement| {
+            let own = self.prospect(placement)?;
+            Some(if self.has_path(node, placement, service) { own } else { Prospect::CutOff })
+        };
+        let prospects = self.instances_of(vm).filter_map(|(_, instance)| {
+            let placement = instance.placement.as_deref()?;
+            self.replica_address(service, instance, placement).and(prospect(placement))
+        });
+        let best = prospects.min();
+        self.backends_with(vm, service, |placement| best.is_some() && prospect(placement) == best)
+    }
+
+    /// Returns `None` if a replica must get no connections. One that is fenced has no placement any more.
+    fn prospect(&self, placement: &Placement) -> Option<Prospect> {
+        match placement.health() {
+            _ if placement.stopping => None,
+            Health::Ready | Health::Reconfiguring if self.is_alive(placement.node) => Some(Prospect::Ready),
+            Health::Ready | Health::Reconfiguring | Health::Paused | Health::WaitingForDisk => Some(Prospect::Unknown),
+            Health::Starting | Health::Unready | Health::Exited(_) | Health::Stopped => None,
+        }
+    }
+
+    /// Returns whether no known fault lies between `node` and a replica.
+    fn has_path(&self, node: NodeId, placement: &Placement, service: &Service) -> bool {
+        if self.is_private(service) {
+            return self.tunnel(node).and_then(|tunnel| tunnel.faults.get(&placement.node))
+                != Some(&PathFault::Blocked);
+        }
+        let network = service.network.as_deref();
+        node == placement.node || ![node, placement.node].iter().any(|end| self.is_unplugged(*end, placement, network))
+    }
+
+    fn backends_with(&self, vm: &VmName, service: &Service, is_ready: impl Fn(&Placement) -> bool) -> Backends {
         let address = self.service_address(vm);
         let is_private = self.is_private(service);
         let replicas = self.instances_of(vm).filter_map(|(id, instance)| {
-            let placement = instance.placement.as_ref()?;
+            let placement = instance.placement.as_deref()?;
             Some(Replica {
                 number: id.replica,
                 ip: self.replica_address(service, instance, placement)?,
-                is_ready: matches!(self.health(id), Some(Health::Ready | Health::Reconfiguring))
-                    && !(is_private && blocked.contains(&placement.node)),
+                is_ready: is_ready(placement),
                 has_address: address.is_some() && placement.unit.service_ip() == address,
             })
         });
@@ -114,13 +161,24 @@ impl State {
 
     /// Returns the replicas that have left their services, with their hosts.
     pub(super) fn departures(&self) -> impl Iterator<Item = (NodeId, Departure)> {
-        self.services().keys().flat_map(|vm| self.instances_of(vm)).filter_map(|(id, instance)| {
+        self.services().keys().flat_map(|vm| self.instances_of(vm)).filter_map(|(_, instance)| {
             let placement = instance.placement.as_ref()?;
-            let is_stop = placement.stopping;
-            let is_update = placement.health() == Health::Starting && !placement.replaced_runners.is_empty();
-            let generation = placement.unit.generation;
-            (is_stop || is_update).then(|| (placement.node, Departure { instance: id.clone(), generation, is_stop }))
+            Some((placement.node, departure(placement)?))
         })
+    }
+
+    /// Returns the hosts that may still send new connections to a replica that has left its service.
+    pub fn hosts_delaying(&self, placement: &Placement) -> Vec<NodeId> {
+        let departure = departure(placement).filter(|left| self.services().contains_key(&left.instance.vm));
+        departure.map(|departure| self.unconfirmed(&departure).collect()).unwrap_or_default()
+    }
+
+    /// Returns the hosts that have yet to report a departure. An unreachable one may only be slow, until its lease ends.
+    fn unconfirmed(&self, departure: &Departure) -> impl Iterator<Item = NodeId> {
+        let forwarding = self.nodes.iter().filter(|(id, node)| self.is_alive(**id) || node.lease.arming().is_some());
+        forwarding
+            .map(|(id, _)| *id)
+            .filter(|id| self.service_report(*id).is_some_and(|report| !report.departed.contains(departure)))
     }
 
     pub fn stop_delays(&self, node: NodeId) -> BTreeMap<InstanceId, StopDelay> {
@@ -128,8 +186,7 @@ impl State {
             return received.services.stop_delays.clone();
         }
         let delays = self.departures().filter(|(host, _)| *host == node).map(|(_, departure)| {
-            let mut reports = self.alive_nodes().filter_map(|other| self.service_report(other));
-            let is_confirmed = reports.all(|report| report.departed.contains(&departure));
+            let is_confirmed = self.unconfirmed(&departure).next().is_none();
             let leave_seconds = self.services()[&departure.instance.vm].leave_seconds;
             (departure.instance, StopDelay { is_confirmed, leave_seconds })
         });
@@ -140,16 +197,21 @@ impl State {
         if self.services().is_empty() && self.holders().is_empty() {
             return ServiceDirectory::default();
         }
-        let faults = self.tunnel(node).into_iter().flat_map(|tunnel| &tunnel.faults);
-        let blocked = faults.filter(|(_, fault)| **fault == PathFault::Blocked).map(|(peer, _)| *peer).collect();
         ServiceDirectory {
-            by_vm: self.services().iter().map(|(vm, one)| (vm.clone(), self.backends(vm, one, &blocked))).collect(),
+            by_vm: self.services().iter().map(|(vm, one)| (vm.clone(), self.backends_for(node, vm, one))).collect(),
             departures: self.departures().map(|(_, departure)| departure).collect(),
             stop_delays: self.stop_delays(node),
             holdings: self.floating_on(node).collect(),
             epoch: self.nodes.get(&node).map(|member| member.lease.epoch).unwrap_or_default(),
         }
     }
+}
+
+fn departure(placement: &Placement) -> Option<Departure> {
+    let is_stop = placement.stopping;
+    let is_update = placement.health() == Health::Starting && !placement.replaced_runners.is_empty();
+    let generation = placement.unit.generation;
+    (is_stop || is_update).then(|| Departure { instance: placement.unit.instance.clone(), generation, is_stop })
 }
 
 fn refusal(vm: &VmName, field: &str, violation: ServiceViolation) -> Refusal {
