@@ -25,7 +25,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::store::{FsStoreDir, Store};
-use crate::transport::{Directory, Member, PeerEvent, Transport};
+use crate::transport::{Member, MemberDirectory, PeerEvent, Transport};
 use crate::wal::Wal;
 
 mod apply;
@@ -102,7 +102,7 @@ pub struct CommonParts {
     /// Newest feature level that this agent supports.
     pub supported_level: Level,
     pub transport: Arc<Transport>,
-    pub directory: watch::Sender<Arc<Directory>>,
+    pub directory: watch::Sender<Arc<MemberDirectory>>,
 }
 
 #[cfg(test)]
@@ -156,13 +156,13 @@ pub fn start(mut parts: ServerParts) -> (Handle, LoopExitReceiver) {
 }
 
 /// Returns the names and addresses of the members in `state`.
-pub fn directory_of(state: &State) -> Directory {
+pub fn directory_of(state: &State) -> MemberDirectory {
     let member = |node: &blixard_core::state::Node| Member {
         name: node.name.clone(),
         address: node.address.clone(),
         raft: node.raft,
     };
-    let mut directory = Directory::of(state.nodes().iter().map(|(id, node)| (*id, member(node))));
+    let mut directory = MemberDirectory::of(state.nodes().iter().map(|(id, node)| (*id, member(node))));
     directory.newest = state.newest_node();
     directory.newest_raft = state.newest_raft_id();
     directory
@@ -183,7 +183,7 @@ struct Server {
     store_dir: FsStoreDir,
     /// Handle for this node's own proposals, and what the loop shares with all handles.
     handle: Handle,
-    directory: watch::Sender<Arc<Directory>>,
+    directory: watch::Sender<Arc<MemberDirectory>>,
     /// Members that claim to have joined after the last applied entry.
     introduced: BTreeMap<NodeId, Member>,
     bootstrap: Option<Command>,

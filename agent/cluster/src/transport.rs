@@ -50,7 +50,7 @@ use blixard_core::types::{
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 pub use bootstrap::{BootstrapDecision, TwoClusters, decide};
 pub use connect::ConnectError;
-pub use directory::{Directory, Member};
+pub use directory::{Member, MemberDirectory};
 pub use follow::{AssignmentStream, Assignments, Beat, FollowError};
 pub use frame::Refused;
 pub use heartbeat::{BatchResponse, Denials, Heartbeat, LeaseError};
@@ -213,7 +213,7 @@ pub struct Admission {
     /// The Raft id, if the host becomes a server immediately.
     pub raft: Option<RaftId>,
     /// The servers and the new member.
-    pub members: Directory,
+    pub members: MemberDirectory,
 }
 
 /// The reason for refusing another host's request, written for that host's operator.
@@ -273,7 +273,7 @@ struct Shared {
     secrets: Option<Secrets>,
     clock: Clock,
     inbound: Arc<dyn Inbound>,
-    directory: watch::Receiver<Arc<Directory>>,
+    directory: watch::Receiver<Arc<MemberDirectory>>,
     identity: watch::Sender<Option<Arc<NodeIdentity>>>,
     /// The reason why this node's certificate cannot be renewed, if any.
     certificate_fault: watch::Sender<Option<String>>,
@@ -310,7 +310,7 @@ impl Shared {
         self.wait_for_directory(|directory| directory.is_demoted(node, raft)).await;
     }
 
-    async fn wait_for_directory(&self, condition: impl Fn(&Directory) -> bool) {
+    async fn wait_for_directory(&self, condition: impl Fn(&MemberDirectory) -> bool) {
         let mut directory = self.directory.clone();
         if directory.wait_for(|directory| condition(directory)).await.is_err() {
             // The directory closes at shutdown, which says nothing about other members.
@@ -347,7 +347,7 @@ impl Transport {
     pub async fn start(
         settings: Settings,
         inbound: Arc<dyn Inbound>,
-        directory: watch::Receiver<Arc<Directory>>,
+        directory: watch::Receiver<Arc<MemberDirectory>>,
     ) -> Result<Self, TransportError> {
         let failed = |source| TransportError::Listen { address: settings.listen, source };
         let listener = listener::bind(settings.listen).await.map_err(failed)?;

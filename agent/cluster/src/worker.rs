@@ -24,7 +24,7 @@ use crate::server::{
     AttemptError, CommonParts, Handle, INBOX_CAPACITY, Input, LoopExit, LoopExitReceiver, NodeError, Notifications,
     RenewalHistory, Waiter, directory_of, input,
 };
-use crate::transport::{Assignments, Beat, Directory, FollowError, PeerEvent};
+use crate::transport::{Assignments, Beat, FollowError, MemberDirectory, PeerEvent};
 
 /// Time without contact with the leader after which a heartbeat is sent. The leader considers a worker unreachable
 /// after three seconds.
@@ -72,8 +72,8 @@ struct Worker {
     spent: RaftId,
     handle: Handle,
     /// Servers known at startup.
-    initial_directory: Arc<Directory>,
-    directory: watch::Sender<Arc<Directory>>,
+    initial_directory: Arc<MemberDirectory>,
+    directory: watch::Sender<Arc<MemberDirectory>>,
     notifications: Notifications,
     /// Whether this node has received an assignment since the agent started.
     has_assignment: watch::Sender<bool>,
@@ -213,14 +213,14 @@ impl Worker {
 
     /// Adds servers newer than those in the assignment, all of which may have become unreachable. The old servers are
     /// kept until the next assignment, because the new list comes from a single member and is unconfirmed.
-    fn add_servers(&self, newer: &Directory) {
+    fn add_servers(&self, newer: &MemberDirectory) {
         let decoded = self.assigned_directory();
         let all = newer.members().chain(decoded.members());
-        self.publish(Directory::of(all.map(|(node, member)| (node, member.clone()))));
+        self.publish(MemberDirectory::of(all.map(|(node, member)| (node, member.clone()))));
     }
 
     /// Returns the servers and this node according to the assignment, or as known at startup.
-    fn assigned_directory(&self) -> Directory {
+    fn assigned_directory(&self) -> MemberDirectory {
         let state = &self.handle.view.read().state;
         if state.cluster().is_some() {
             directory_of(state).servers_and(self.node_id)
@@ -229,7 +229,7 @@ impl Worker {
         }
     }
 
-    fn publish(&self, directory: Directory) {
+    fn publish(&self, directory: MemberDirectory) {
         if **self.directory.borrow() != directory {
             self.directory.send_replace(Arc::new(directory));
         }
@@ -358,7 +358,7 @@ mod tests {
             address: "127.0.0.1:1".parse().unwrap(),
             ..server.directory.borrow().get(node(0)).unwrap().clone()
         };
-        *server.recorder.servers.lock().unwrap() = Directory::of([0, 8].map(|at| (node(at), nowhere.clone())));
+        *server.recorder.servers.lock().unwrap() = MemberDirectory::of([0, 8].map(|at| (node(at), nowhere.clone())));
         let common = CommonParts::of(node(1), &own);
         let directories = common.directory.subscribe();
         let (handle, _ended) = follow(common, RaftId(0));

@@ -10,8 +10,8 @@ use blixard_cluster::pki::{
 };
 use blixard_cluster::store::{Store, StoreError};
 use blixard_cluster::transport::{
-    BootstrapDecision, Directory, JoinParams, Joined, Member, ProbeResult, TwoClusters, decide, join, join_declared,
-    probe_servers, redeem,
+    BootstrapDecision, JoinParams, Joined, Member, MemberDirectory, ProbeResult, TwoClusters, decide, join,
+    join_declared, probe_servers, redeem,
 };
 use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::command::{Command, NewNode};
@@ -36,7 +36,7 @@ pub struct Enrollment {
     pub last_raft_id: RaftId,
     /// The last known servers, which are contacted before the state is available.
     #[serde(serialize_with = "serialize_members", deserialize_with = "deserialize_members")]
-    pub members: Directory,
+    pub members: MemberDirectory,
     /// The cluster's first command, on the bootstrap host only.
     pub bootstrap_command: Option<Command>,
 }
@@ -187,7 +187,7 @@ impl Enrollment {
 
     /// Returns this enrollment as a worker, with `members` as the last known servers.
     #[must_use]
-    pub fn demoted(self, members: Directory) -> Self {
+    pub fn demoted(self, members: MemberDirectory) -> Self {
         Self { raft: None, members, bootstrap_command: None, ..self }
     }
 
@@ -302,7 +302,7 @@ impl Enrollment {
             identity: identity.map_err(EnrollmentError::Identity)?,
             raft,
             last_raft_id: BOOTSTRAP_RAFT_ID,
-            members: Directory::of([(node, member)]),
+            members: MemberDirectory::of([(node, member)]),
             bootstrap_command: Some(Command::Bootstrap {
                 cluster,
                 ca_certificate: authority.certificate().to_vec(),
@@ -369,12 +369,12 @@ impl From<Joined> for Enrollment {
     }
 }
 
-fn serialize_members<S: Serializer>(directory: &Directory, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_members<S: Serializer>(directory: &MemberDirectory, serializer: S) -> Result<S::Ok, S::Error> {
     directory.members().collect::<Vec<_>>().serialize(serializer)
 }
 
-fn deserialize_members<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Directory, D::Error> {
-    Vec::<(NodeId, Member)>::deserialize(deserializer).map(Directory::of)
+fn deserialize_members<'de, D: Deserializer<'de>>(deserializer: D) -> Result<MemberDirectory, D::Error> {
+    Vec::<(NodeId, Member)>::deserialize(deserializer).map(MemberDirectory::of)
 }
 
 fn encode(stored: &StoredEnrollment) -> Vec<u8> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::types::{InstanceId, NodeName};
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::systemd::{Units, UnitsError};
 use blixard_host::volumes::VolumeDir;
@@ -123,7 +123,7 @@ fn adopt_leftovers(jobs: &JobDir, volumes: &VolumeDir, host: &NodeName) -> Resul
     let is_unknown = |instance: &InstanceId| known.iter().all(|spec| spec.instance != instance.to_string());
     let staged = volumes.instances_with_staged().into_iter().map(|instance| (VolumeOperation::Restore, instance));
     let snapshots =
-        Directory::unfinished_snapshots(volumes).into_iter().map(|instance| (VolumeOperation::Snapshot, instance));
+        DirectoryStore::unfinished_snapshots(volumes).into_iter().map(|instance| (VolumeOperation::Snapshot, instance));
     for (operation, instance) in
         staged.chain(snapshots).filter(|(_, instance)| is_unknown(instance) && volumes.claim(instance).is_ok())
     {

@@ -1,6 +1,6 @@
 //! What the agent, the launcher and the relay share about live migrations: files in the run directory.
 //!
-//! [`blixard_core::migration`] has the protocol. A [`Hold`] enforces it on this host:
+//! [`blixard_core::migration`] has the protocol. A [`MigrationHold`] enforces it on this host:
 //!
 //! | hold | written by | removed by |
 //! | --- | --- | --- |
@@ -24,14 +24,14 @@ const HOLD_SUFFIX: &str = ".hold";
 
 /// Why an instance's hypervisor must stay paused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Hold {
+pub enum MigrationHold {
     /// The target may have the complete guest.
     Sent(Attempt),
     /// The source may still be running the guest.
     Incoming(Incoming),
 }
 
-impl Hold {
+impl MigrationHold {
     /// # Errors
     /// The file is unreadable. The caller must then assume a hold.
     pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Result<Option<Self>, FileError> {
@@ -47,7 +47,8 @@ impl Hold {
 
 /// Returns the migration for which an instance is on hold. An unreadable hold belongs to none that is in progress.
 pub fn held_for(run_dir: &RunDir, instance: &InstanceId) -> Option<Attempt> {
-    Hold::read(run_dir, instance).map_or(Some(Attempt::default()), |hold| hold.as_ref().map(Hold::attempt))
+    MigrationHold::read(run_dir, instance)
+        .map_or(Some(Attempt::default()), |hold| hold.as_ref().map(MigrationHold::attempt))
 }
 
 /// Returns [`held_for`] of all instances that are on hold.
@@ -90,7 +91,7 @@ fn instances(directory: &Path, suffix: &'static str) -> impl Iterator<Item = Ins
 }
 
 impl RunDir {
-    /// Holds a [`Hold`].
+    /// Holds a [`MigrationHold`].
     pub fn vm_hold(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}{HOLD_SUFFIX}"))
     }

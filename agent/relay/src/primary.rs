@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyReport, Guard, Order, PrimaryOrder};
 use blixard_core::types::{Generation, Timestamp};
-use blixard_host::migration::Hold;
+use blixard_host::migration::MigrationHold;
 use blixard_host::relay::Status;
 use blixard_host::run_dir;
 use blixard_host::volumes::watch::Event;
@@ -216,7 +216,7 @@ impl<'a> Primary<'a> {
         };
         if order.is_none() {
             // The hold outlasts its hypervisor, so one of these two steps sees that a guest has left.
-            let hold = Hold::read(&self.worker.settings().run_dir, &self.worker.instance).unwrap_or_default();
+            let hold = MigrationHold::read(&self.worker.settings().run_dir, &self.worker.instance).unwrap_or_default();
             self.watch_guest();
             self.worker.replace_handoff(self.handoff(hold.as_ref()));
         }

@@ -21,7 +21,8 @@ use super::snapshot::SnapshotRequest;
 use super::{CommonParts, Input, Introduced, Notifications, Waiter};
 use crate::latency::Latency;
 use crate::transport::{
-    ApiResponse, CertificateStatus, Directory, Member, PeerEvent, ProxyError, ReplayRequest, SnapshotRows, Transport,
+    ApiResponse, CertificateStatus, Member, MemberDirectory, PeerEvent, ProxyError, ReplayRequest, SnapshotRows,
+    Transport,
 };
 
 /// Handle to a node's event loop. Cloning is cheap.
@@ -45,7 +46,7 @@ pub struct Handle {
     latency: watch::Sender<Latency>,
     is_stopping: watch::Sender<bool>,
     pub(super) transport: Arc<Transport>,
-    pub(super) directory: watch::Receiver<Arc<Directory>>,
+    pub(super) directory: watch::Receiver<Arc<MemberDirectory>>,
     pub(super) client: Arc<Client>,
     /// Highest applied index that this node knows of. The loop updates it.
     pub(crate) applied: Arc<AtomicU64>,

@@ -50,7 +50,7 @@ pub(super) fn raft(id: u64) -> Option<RaftId> {
 /// The cluster members known to this node, including itself. Other nodes are neither called nor accepted. A server's
 /// directory has all members, and a worker's has only the servers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Directory {
+pub struct MemberDirectory {
     /// Separate from the other members, of which there may be ten thousand.
     servers: BTreeMap<NodeId, Member>,
     others: BTreeMap<NodeId, Member>,
@@ -60,7 +60,7 @@ pub struct Directory {
     pub newest_raft: RaftId,
 }
 
-impl Directory {
+impl MemberDirectory {
     /// Creates a directory from `members`, which must include all servers.
     pub fn of(members: impl IntoIterator<Item = (NodeId, Member)>) -> Self {
         let mut directory = Self::default();
@@ -150,9 +150,9 @@ mod tests {
         Member { name: "a".parse().unwrap(), address: "a:1".parse().unwrap(), raft: super::raft(raft) }
     }
 
-    fn directory() -> Directory {
+    fn directory() -> MemberDirectory {
         let members = [(1, 1), (2, 5), (4, 0)].map(|(node, raft)| (NodeId(node), member(raft)));
-        Directory { newest: NodeId(4), ..Directory::of(members) }
+        MemberDirectory { newest: NodeId(4), ..MemberDirectory::of(members) }
     }
 
     #[test]

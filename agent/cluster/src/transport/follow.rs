@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::link::describe;
-use super::{Directory, MAX_ASSIGNMENT_BYTES, Member, Transport, agent_info, connect};
+use super::{MAX_ASSIGNMENT_BYTES, Member, MemberDirectory, Transport, agent_info, connect};
 use crate::pki::{Clock, ExpectedPeer, NodeIdentity, member_client};
 
 /// Timeout for the response to a beat.
@@ -27,7 +27,7 @@ pub type AssignmentStream = BoxStream<'static, Vec<u8>>;
 pub struct Beat {
     pub leader: Option<NodeId>,
     /// The servers known to the responding node, as of log index `applied`.
-    pub servers: Directory,
+    pub servers: MemberDirectory,
     pub applied: u64,
 }
 
@@ -129,7 +129,7 @@ impl TryFrom<BeatReply> for Beat {
 
     fn try_from(BeatReply { leader, servers, applied }: BeatReply) -> Result<Self, InvalidValue> {
         let servers = servers.iter().map(Member::decode).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self { leader: (leader != 0).then_some(NodeId(leader)), servers: Directory::of(servers), applied })
+        Ok(Self { leader: (leader != 0).then_some(NodeId(leader)), servers: MemberDirectory::of(servers), applied })
     }
 }
 

@@ -8,7 +8,7 @@ use blixard_core::driver::{Message, wire};
 use blixard_core::types::{ClusterId, NodeId};
 use blixard_proto::peer::RaftFrame;
 
-use super::{Directory, MAX_MESSAGE_BYTES};
+use super::{MAX_MESSAGE_BYTES, MemberDirectory};
 
 /// Maximum number of messages accepted per frame. A link sends at most [`super::link::BATCH_MESSAGES`].
 const MAX_MESSAGES_PER_FRAME: usize = 4096;
@@ -44,7 +44,7 @@ pub fn open(
     frame: &RaftFrame,
     cluster: ClusterId,
     peer: NodeId,
-    directory: &Directory,
+    directory: &MemberDirectory,
 ) -> Result<Vec<Message>, Refused> {
     if frame.cluster != cluster.to_string() {
         return Err(Refused::Cluster { found: frame.cluster.chars().take(64).collect(), own: cluster });
@@ -84,13 +84,13 @@ mod tests {
         ClusterId::from_bytes([1; 16])
     }
 
-    fn directory() -> Directory {
+    fn directory() -> MemberDirectory {
         let member = |n: u64| Member {
             name: format!("node{n}").parse().unwrap(),
             address: format!("127.0.0.1:{n}").parse().unwrap(),
             raft: Some(RaftId(10 + n)),
         };
-        Directory::of((1..=3).map(|n| (NodeId(n), member(n))))
+        MemberDirectory::of((1..=3).map(|n| (NodeId(n), member(n))))
     }
 
     fn message() -> Message {

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use super::admission::{ADMIT_TIMEOUT, NONCE_BYTES, Transcript, encode_role, hash_of_names};
 use super::connect::{self, ConnectError, ConnectionGuard};
 use super::link::describe;
-use super::{Directory, Member, directory};
+use super::{Member, MemberDirectory, directory};
 use crate::pki::{
     ClusterSecret, HostKey, IdentityError, InvisibleDifference, Issued, NodeIdentity, NodeKey, PeerError, Secrets,
     joining_client, random, unverified_client,
@@ -117,7 +117,7 @@ pub struct Joined {
     /// The Raft id if the host becomes a server immediately, or `None` for a worker.
     pub raft: Option<RaftId>,
     /// The servers and this node.
-    pub members: Directory,
+    pub members: MemberDirectory,
 }
 
 /// Probes all `servers` concurrently and returns the results in list order. Takes a few seconds at most.
@@ -335,6 +335,6 @@ async fn send_hello(
     Ok((HelloSession { client, transcript, cluster, _tasks: tasks }, reply.proofs))
 }
 
-fn directory_of(admitted: &Admitted) -> Result<Directory, InvalidValue> {
-    admitted.members.iter().map(Member::decode).collect::<Result<Vec<_>, _>>().map(Directory::of)
+fn directory_of(admitted: &Admitted) -> Result<MemberDirectory, InvalidValue> {
+    admitted.members.iter().map(Member::decode).collect::<Result<Vec<_>, _>>().map(MemberDirectory::of)
 }

@@ -30,7 +30,9 @@ use tracing::{debug, error, info, warn};
 
 use super::connect::LazyChannel;
 use super::incarnations::Hello;
-use super::{Directory, Inbound, MAX_MESSAGE_BYTES, Member, PeerEvent, ROTATION_GRACE_PERIOD, Shared, Tasks, connect};
+use super::{
+    Inbound, MAX_MESSAGE_BYTES, Member, MemberDirectory, PeerEvent, ROTATION_GRACE_PERIOD, Shared, Tasks, connect,
+};
 use crate::pki::{ExpectedPeer, NodeIdentity, member_client};
 
 /// Maximum number of messages queued per peer.
@@ -211,7 +213,7 @@ impl Table {
         Some(retired.unwrap_or(link))
     }
 
-    fn match_members(&mut self, members: &Directory, own: &Arc<NodeIdentity>, shared: &Arc<Shared>) {
+    fn match_members(&mut self, members: &MemberDirectory, own: &Arc<NodeIdentity>, shared: &Arc<Shared>) {
         self.links.retain(|node, link| members.get(*node) == Some(&link.member));
         for (node, member) in members.servers() {
             if node == own.node || self.links.contains_key(&node) {

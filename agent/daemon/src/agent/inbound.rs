@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use blixard_cluster::pki::{Authority, Clock, ClusterSecret, Issued, Secrets};
 use blixard_cluster::server::{Handle, directory_of, now};
 use blixard_cluster::transport::{
-    Admission, ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Credential, Denials, Directory,
-    ForwardError, Heartbeat, Inbound, LeaseError, Member, PeerEvent, PeerRefusal, SnapshotRows,
+    Admission, ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Credential, Denials, ForwardError,
+    Heartbeat, Inbound, LeaseError, Member, MemberDirectory, PeerEvent, PeerRefusal, SnapshotRows,
 };
 use blixard_core::command::{Command, Entry, NewNode, Reply};
 use blixard_core::driver::{Message, Position};
@@ -177,7 +177,7 @@ impl Inbound for InboundHandler {
     fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat {
         match self.node.get() {
             Some((handle, _)) => handle.on_worker_heartbeat(from, agent),
-            None => Beat { leader: None, servers: Directory::default(), applied: 0 },
+            None => Beat { leader: None, servers: MemberDirectory::default(), applied: 0 },
         }
     }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use blixard_cluster::pki::{self, Secrets};
 use blixard_cluster::server::{self, CommonParts, Handle, LoopExit, LoopExitReceiver, Prefetcher, ServerParts};
 use blixard_cluster::store::Store;
-use blixard_cluster::transport::{self, Directory, Transport};
+use blixard_cluster::transport::{self, MemberDirectory, Transport};
 use blixard_core::driver::{Driver, Settings};
 use blixard_core::types::{ClientId, Hash, NodeId, RaftId};
 use blixard_host::run_dir::RunDir;
@@ -368,6 +368,6 @@ struct RoleState {
     enrollment: Enrollment,
     /// A worker's store, which holds its enrollment. On a server, the event loop owns the store.
     store: Option<Store>,
-    directories: watch::Receiver<Arc<Directory>>,
+    directories: watch::Receiver<Arc<MemberDirectory>>,
     lease: LeaseLink,
 }

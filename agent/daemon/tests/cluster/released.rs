@@ -17,7 +17,7 @@ use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timesta
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Enrollment;
 use blixard_host::backup::targets::Store as _;
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
@@ -297,7 +297,7 @@ fn the_files_of_a_host_of_level_6_are_read() {
     assert_eq!(found, [("db-0", 1, 1_798_232_376_645)]);
 
     copy("backup.json", dir.path().join("backups/db-0/2026-12-25T20-59-36Z/backup.json"));
-    let catalog = Directory::backups(&dir.path().join("backups"), &db).catalog(&Progress::default()).unwrap();
+    let catalog = DirectoryStore::backups(&dir.path().join("backups"), &db).catalog(&Progress::default()).unwrap();
     let about = catalog.choose(None, &BTreeSet::new(), None).unwrap().metadata.clone();
     assert_eq!((about.instance, about.images["data.img"]), (db, 4 << 20));
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::{BackupMetadata, Entry};
 use super::error::OperationError;
 use super::targets::Store as _;
-use super::targets::directory::{Directory, is_snapshot_name};
+use super::targets::directory::{DirectoryStore, is_snapshot_name};
 use crate::volumes::VolumeDir;
 use crate::volumes::note::{IndexEntry, Note};
 use crate::volumes::progress::Progress;
@@ -54,7 +54,7 @@ impl HostListing {
     /// # Errors
     /// Their directory cannot be read.
     pub fn read(volumes: &VolumeDir, instance: &InstanceId) -> Result<Self, OperationError> {
-        let store = Directory::snapshots(volumes, instance);
+        let store = DirectoryStore::snapshots(volumes, instance);
         let describe = |entry: &Entry| OwnSnapshot {
             name: entry.name.clone(),
             sequence: entry.sequence,

@@ -8,15 +8,15 @@ use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::snapshot_index::Listings;
 use super::targets::Store as _;
-use super::targets::directory::{Directory, is_snapshot_name};
+use super::targets::directory::{DirectoryStore, is_snapshot_name};
 
 /// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
 pub const MAX_SNAPSHOTS: usize = 100;
 const BEFORE_UPDATE_PREFIX: &str = "before-update-";
 
 impl Operation<'_> {
-    pub fn snapshots(&self) -> Directory {
-        Directory::snapshots(self.volumes, self.instance)
+    pub fn snapshots(&self) -> DirectoryStore {
+        DirectoryStore::snapshots(self.volumes, self.instance)
     }
 
     /// Takes a snapshot, by default named after the time.
@@ -46,7 +46,7 @@ impl Operation<'_> {
     /// No snapshot was taken, or an old one cannot be removed.
     pub fn snapshot_before_update(&self, rollback_runner: Option<&StorePath>) -> Result<Made, OperationError> {
         let mut store = self.snapshots();
-        let prune = |store: &mut Directory, made: Option<&str>| {
+        let prune = |store: &mut DirectoryStore, made: Option<&str>| {
             let catalog = store.open_for_writing(self.progress)?;
             let Some(runner) = rollback_runner else { return Ok(catalog) };
             let needed = [made, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];

@@ -14,7 +14,7 @@ use super::error::{LauncherError, RefusedStart};
 use super::file_error;
 use crate::account::AccountIds;
 use crate::files::fd_link;
-use crate::migration::Hold;
+use crate::migration::MigrationHold;
 use crate::run_dir::{self, RunDir, RunRecord};
 use crate::runner::Runner;
 use crate::shell::quoted;
@@ -23,12 +23,12 @@ use crate::volumes::VolumeDir;
 /// Returns the migration that a start is for. Any other start of an instance on hold is refused.
 pub fn admit(run_dir: &RunDir, unit: &VmUnit) -> Result<Option<Incoming>, LauncherError> {
     let id = &unit.instance;
-    let Some(hold) = Hold::read(run_dir, id).map_err(file_error(id))? else { return Ok(None) };
+    let Some(hold) = MigrationHold::read(run_dir, id).map_err(file_error(id))? else { return Ok(None) };
     let run = run_dir::read::<RunRecord>(&run_dir.vm_run(id).run()).map_err(file_error(id))?;
     // The agent writes a record without a process to pass on the restart count.
     let has_run = run.is_some_and(|run| run.generation == unit.generation && run.pid != 0);
     match hold {
-        Hold::Incoming(incoming) if !has_run => Ok(Some(incoming)),
+        MigrationHold::Incoming(incoming) if !has_run => Ok(Some(incoming)),
         _ => Err(RefusedStart::Migrating { name: id.to_string() }.into()),
     }
 }

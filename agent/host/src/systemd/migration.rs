@@ -9,7 +9,7 @@ use blixard_core::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath}
 use blixard_core::unit::{Incoming, Observed, VmUnit};
 
 use super::{Systemd, UnitsError, file_error, runners, vm_unit};
-use crate::migration::{Hold, held_for};
+use crate::migration::{MigrationHold, held_for};
 use crate::nix::NixStore;
 use crate::run_dir::{self, InstalledVm};
 use crate::runner::Runner;
@@ -51,7 +51,7 @@ impl<N: NixStore> Systemd<N> {
             }
             self.runners.add_booted_root(&instance, &booted.runner).await?;
         }
-        let written = run_dir::write(&self.run_dir.vm_hold(&instance), &Hold::Incoming(incoming.clone()));
+        let written = run_dir::write(&self.run_dir.vm_hold(&instance), &MigrationHold::Incoming(incoming.clone()));
         written.map_err(file_error(&instance.to_string()))?;
         if incoming.has_copy {
             self.with_volumes(move |volumes| volumes.make_way(&instance)).await?;

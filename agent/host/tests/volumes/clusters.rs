@@ -5,7 +5,7 @@ use std::path::Path;
 
 use blixard_host::backup::operation::Operation;
 use blixard_host::backup::targets::Store;
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::backup::verify::Selection;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_sys::error_chain;
@@ -32,7 +32,7 @@ impl Shared {
     fn store<'a>(&'a self, host: &'a Host) -> Box<dyn Store + 'a> {
         match &self.repository {
             Some(repository) => Box::new(repository.store(host)),
-            None => Box::new(Directory::backups(&self.directory, &host.instance)),
+            None => Box::new(DirectoryStore::backups(&self.directory, &host.instance)),
         }
     }
 

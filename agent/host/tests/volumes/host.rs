@@ -16,7 +16,7 @@ use blixard_host::backup::guest::{Guest, RunState};
 use blixard_host::backup::operation::{Made, Operation};
 use blixard_host::backup::restore::Role;
 use blixard_host::backup::targets::Store;
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::backup::verify::Selection;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
@@ -124,8 +124,8 @@ impl Host {
         self.root.join("backups")
     }
 
-    pub fn store(&self) -> Directory {
-        Directory::backups(&self.target(), &self.instance)
+    pub fn store(&self) -> DirectoryStore {
+        DirectoryStore::backups(&self.target(), &self.instance)
     }
 
     pub fn path(&self, image: &str) -> PathBuf {

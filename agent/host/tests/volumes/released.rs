@@ -10,7 +10,7 @@ use blixard_core::network;
 use blixard_core::types::{InstanceId, Timestamp};
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::targets::Store as _;
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::disk_watch::guest_io::IoRecord;
 use blixard_host::disk_watch::image::ImageFault;
 use blixard_host::net::exchange;
@@ -79,9 +79,10 @@ fn a_released_snapshot_and_backup_pass_their_checksums_and_have_the_volumes_data
     for release in releases() {
         let directory = unpack_primary(&release);
         let volumes = VolumeDir::new(directory.path());
-        for store in
-            [Directory::snapshots(&volumes, &mail()), Directory::backups(&directory.path().join("backup"), &mail())]
-        {
+        for store in [
+            DirectoryStore::snapshots(&volumes, &mail()),
+            DirectoryStore::backups(&directory.path().join("backup"), &mail()),
+        ] {
             let catalog = store.catalog(&Progress::default()).unwrap();
             let backup = catalog.choose(None, &BTreeSet::new(), None).unwrap();
             assert_round_trip::<BackupMetadata>(&Path::new(&store.location_of(backup.name)).join("backup.json"));
@@ -111,7 +112,7 @@ fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
             assert_round_trip::<migration::Status>(&host.migration_status(&mail()));
         }
         assert_round_trip::<relay::Status>(&source.relay_status(&mail()));
-        assert_round_trip::<migration::Hold>(&target.vm_hold(&mail()));
+        assert_round_trip::<migration::MigrationHold>(&target.vm_hold(&mail()));
         assert_eq!(source.relay_primaries(), [mail()]);
     }
 }

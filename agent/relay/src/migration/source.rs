@@ -11,7 +11,7 @@ use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Address, BootTime, NodeId};
 use blixard_host::hypervisor::holds::Holds;
 use blixard_host::hypervisor::qmp::Monitor;
-use blixard_host::migration::{Hold, Progress, held_for};
+use blixard_host::migration::{MigrationHold, Progress, held_for};
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::claim::Claim;
@@ -186,7 +186,7 @@ impl Migrator {
             return Err(Failure::NoQuorum);
         }
         // A launcher that has missed the hold runs only after this QEMU has exited, which the next step would show.
-        run_dir::write(&self.run_dir().vm_hold(&self.instance), &Hold::Sent(order.attempt)).map_err(failed)?;
+        run_dir::write(&self.run_dir().vm_hold(&self.instance), &MigrationHold::Sent(order.attempt)).map_err(failed)?;
         let info = Info::query(&mut monitor).map_err(failed)?;
         if !info.is_completed() || run_state(&mut monitor).map_err(failed)? != "postmigrate" {
             let why = info.error().unwrap_or("another client of its monitor has interfered");

@@ -8,7 +8,7 @@ use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Attempt, BootTime, NodeId};
 use blixard_host::hypervisor::holds::Holds;
 use blixard_host::hypervisor::qmp::Monitor;
-use blixard_host::migration::{Hold, held_for};
+use blixard_host::migration::{MigrationHold, held_for};
 use blixard_host::run_dir;
 use blixard_sys::{boot_time, error_chain};
 
@@ -93,8 +93,8 @@ impl Migrator {
     /// Waits until the hypervisor of this migration responds.
     fn await_hypervisor(&self, order: &Order) -> Result<Option<Receiver>, Failure> {
         while self.has_order(order) {
-            let incoming = match Hold::read(self.run_dir(), &self.instance).map_err(failed)? {
-                Some(Hold::Incoming(incoming)) if incoming.attempt == order.attempt => Some(incoming),
+            let incoming = match MigrationHold::read(self.run_dir(), &self.instance).map_err(failed)? {
+                Some(MigrationHold::Incoming(incoming)) if incoming.attempt == order.attempt => Some(incoming),
                 _ => None,
             };
             let interval = if incoming.is_some() { START_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };

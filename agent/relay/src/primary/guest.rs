@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::replication::Guard;
 use blixard_host::hypervisor::holds::{self, Holds};
-use blixard_host::migration::Hold;
+use blixard_host::migration::MigrationHold;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
@@ -207,7 +207,7 @@ impl Primary<'_> {
     }
 
     /// Returns what this host must remember of its volumes as it stops being the primary, if they equal the copy.
-    pub(super) fn handoff(&self, hold: Option<&Hold>) -> Option<Handoff> {
+    pub(super) fn handoff(&self, hold: Option<&MigrationHold>) -> Option<Handoff> {
         // A process that has never opened the volumes does not know how their last run has ended.
         let replica = self.replicas.first().filter(|replica| replica.is_equal() && self.source.is_some())?;
         // A change after this step ends the handoff, and one before it is noticed below.
@@ -215,7 +215,7 @@ impl Primary<'_> {
             Handoff::of(replica.order.attempt, replica.lineage, &self.directory(), &self.note().ok()?.images)?;
         let is_unchanged = if self.is_mirrored() {
             let has_failed_writes = self.state.mirrors.as_ref().is_some_and(|mirrors| mirrors.has_failed_writes);
-            matches!(hold, Some(Hold::Sent(_))) && !has_failed_writes && self.unmirrored_change().is_none()
+            matches!(hold, Some(MigrationHold::Sent(_))) && !has_failed_writes && self.unmirrored_change().is_none()
         } else {
             self.state.stamp.is_some() && self.stamp().ok() == self.state.stamp
         };

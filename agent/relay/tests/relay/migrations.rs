@@ -10,7 +10,7 @@ use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Attempt, NodeId, StorePath};
 use blixard_core::unit::Incoming;
 use blixard_host::guest::saved_files;
-use blixard_host::migration::{Hold, Status, held_for, statuses};
+use blixard_host::migration::{MigrationHold, Status, held_for, statuses};
 use blixard_host::runner::Runner;
 use blixard_host::runner::script::boot_files::BootFiles;
 use blixard_host::{relay, run_dir};
@@ -90,8 +90,12 @@ impl Pair {
         });
         source.guest.qemu.machine().memory = pattern(1, 2 * MIB);
         run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("db")).unwrap();
-        let hold =
-            Hold::Incoming(Incoming { attempt: ATTEMPT, booted: runner("db"), next_runner: None, has_copy: false });
+        let hold = MigrationHold::Incoming(Incoming {
+            attempt: ATTEMPT,
+            booted: runner("db"),
+            next_runner: None,
+            has_copy: false,
+        });
         run_dir::write(&target.run_dir.vm_hold(&instance()), &hold).unwrap();
         Self { network: Network::to(target.address), source, target, policy: MigrationPolicy::default() }
     }
@@ -180,7 +184,7 @@ fn a_relay_without_orders_resumes_what_its_predecessor_has_sent_unless_that_is_o
         let status = source.run_dir.migration_status(&instance());
         run_dir::write(&status, &Status::default()).unwrap();
         if is_held {
-            run_dir::write(&source.run_dir.vm_hold(&instance()), &Hold::Sent(ATTEMPT)).unwrap();
+            run_dir::write(&source.run_dir.vm_hold(&instance()), &MigrationHold::Sent(ATTEMPT)).unwrap();
         }
         source.start_relay();
         source.wait_until(|| !status.exists());

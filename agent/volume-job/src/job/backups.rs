@@ -10,7 +10,7 @@ use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::{OperationError, REPAIR_HINT};
 use blixard_host::backup::operation::{Made, Operation};
 use blixard_host::backup::targets::Store;
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::backup::targets::restic::Repository;
 use blixard_host::backup::targets::restic::client::Client;
 use blixard_host::backup::verify::{Selection, Verdict};
@@ -41,10 +41,10 @@ impl Job {
         let overview = self.cluster.overview()?;
         let store: Box<dyn Store> = match (&self.local.directory, kind, &backups.directory, &backups.restic) {
             // The host remembers damage by the target's path, so each target must have only one.
-            (_, Some(TargetKind::Directory), Some(path), _) => Box::new(Directory::backups(path, &source)),
+            (_, Some(TargetKind::Directory), Some(path), _) => Box::new(DirectoryStore::backups(path, &source)),
             (Some(path), ..) => {
                 let path: PathBuf = std::path::absolute(path).as_ref().unwrap_or(path).components().collect();
-                Box::new(Directory::backups(&path, &source))
+                Box::new(DirectoryStore::backups(&path, &source))
             }
             (None, Some(TargetKind::Restic), _, Some(settings)) => {
                 Box::new(Repository::new(Client { settings, node: self.config.name(), cluster: overview.id }, &source))

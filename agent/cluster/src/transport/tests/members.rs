@@ -131,12 +131,12 @@ async fn a_member_of_another_cluster_is_refused_on_both_sides() {
 }
 
 /// Returns a directory that contains only member `at`.
-fn only(all: &Directory, at: usize) -> Directory {
-    Directory::of([(node(at), all.get(node(at)).unwrap().clone())])
+fn only(all: &MemberDirectory, at: usize) -> MemberDirectory {
+    MemberDirectory::of([(node(at), all.get(node(at)).unwrap().clone())])
 }
 
 /// Returns a directory in which all members but `at` were removed.
-fn left(cluster: &Cluster, at: usize) -> Directory {
+fn left(cluster: &Cluster, at: usize) -> MemberDirectory {
     let mut directory = only(&cluster.directory(), at);
     directory.newest = cluster.directory().newest;
     directory
@@ -191,7 +191,7 @@ async fn a_recently_promoted_member_is_introduced_by_its_newer_raft_id() {
 }
 
 /// Returns a directory in which member `at` was demoted.
-fn without_server(cluster: &Cluster, at: usize) -> Arc<Directory> {
+fn without_server(cluster: &Cluster, at: usize) -> Arc<MemberDirectory> {
     let mut directory = cluster.directory();
     let member = Member { raft: None, ..directory.get(node(at)).unwrap().clone() };
     directory.insert(node(at), member);

@@ -128,7 +128,7 @@ pub struct Recorder {
     /// The assignments sent to every follower.
     pub assignments: Mutex<Option<Vec<Vec<u8>>>>,
     /// The servers returned in response to a beat.
-    pub servers: Mutex<Directory>,
+    pub servers: Mutex<MemberDirectory>,
     /// Number of API requests.
     pub api_requests: AtomicUsize,
     /// The rows returned for every snapshot request.
@@ -229,7 +229,7 @@ impl Inbound for Recorder {
             issued,
             node,
             raft: Some(RaftId(19)),
-            members: Directory::of([(node, member)]),
+            members: MemberDirectory::of([(node, member)]),
         })
     }
     fn renew(&self, _: &[u8], _: Hash) -> Result<Vec<u8>, PeerRefusal> {
@@ -242,7 +242,7 @@ pub struct Node {
     pub recorder: Arc<Recorder>,
     pub steps: mpsc::UnboundedReceiver<Message>,
     pub unreachable: mpsc::UnboundedReceiver<RaftId>,
-    pub directory: watch::Sender<Arc<Directory>>,
+    pub directory: watch::Sender<Arc<MemberDirectory>>,
 }
 
 impl Node {
@@ -291,7 +291,7 @@ impl Node {
             steps: steps_sender,
             unreachable: unreachable_sender,
         });
-        let directory = watch::Sender::new(Arc::new(Directory::default()));
+        let directory = watch::Sender::new(Arc::new(MemberDirectory::default()));
         let settings = Settings { listen, own: list()[at].clone(), servers: list(), secrets: Some(secrets), clock };
         let transport = Transport::start(settings, recorder.clone(), directory.subscribe()).await.unwrap();
         Self { transport: Arc::new(transport), recorder, steps, unreachable, directory }
@@ -351,13 +351,13 @@ impl Cluster {
         started
     }
 
-    pub fn directory(&self) -> Directory {
+    pub fn directory(&self) -> MemberDirectory {
         let member = |(at, started): (usize, &Node)| {
             let Server { name, address } = server(at, started.address());
             (node(at), Member { name, address, raft: Some(raft(at)) })
         };
         let newest = NodeId(self.nodes.len() as u64);
-        let mut directory = Directory::of(self.nodes.iter().enumerate().map(member));
+        let mut directory = MemberDirectory::of(self.nodes.iter().enumerate().map(member));
         directory.newest = newest;
         directory
     }

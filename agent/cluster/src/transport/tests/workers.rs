@@ -100,7 +100,7 @@ async fn only_servers_may_forward_heartbeats() {
     assert_eq!(sender.forward_heartbeats(node(0), &[], RENEWAL_TIMEOUT).await, Err(LeaseError::NoLeader));
     let mut directory = cluster.directory();
     let worker = Member { raft: None, ..directory.get(node(1)).unwrap().clone() };
-    directory = Directory::of([(node(0), directory.get(node(0)).unwrap().clone()), (node(1), worker)]);
+    directory = MemberDirectory::of([(node(0), directory.get(node(0)).unwrap().clone()), (node(1), worker)]);
     cluster.nodes[0].directory.send_replace(Arc::new(directory));
     let refused = sender.forward_heartbeats(node(0), &heartbeats, RENEWAL_TIMEOUT).await.unwrap_err();
     assert!(refused.to_string().contains("host 2 is not a server"), "{refused}");

@@ -3,7 +3,7 @@
 use blixard_core::limits;
 use blixard_core::types::InstanceId;
 use blixard_host::backup::snapshot_index::HostListing;
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 use tonic::Status;
@@ -26,7 +26,7 @@ impl Service {
         let proto::ReadSnapshotRequest { instance, name, image, offset, .. } = request;
         check_size(limits::BACKUP_NAME, "name", name.len())?;
         check_size(limits::CONFIG_STRING, "image", image.len())?;
-        let snapshots = Directory::snapshots(&self.instances()?.volumes(), &parse(&instance)?);
+        let snapshots = DirectoryStore::snapshots(&self.instances()?.volumes(), &parse(&instance)?);
         let read = move || snapshots.read_chunk(&name, &image, offset).map_err(|error| error.to_string());
         let (offset, data) = on_disk(read).await?;
         Ok(proto::ReadSnapshotReply { offset, data })

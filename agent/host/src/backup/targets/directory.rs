@@ -50,7 +50,7 @@ enum Contents {
 }
 
 #[derive(Debug)]
-pub struct Directory {
+pub struct DirectoryStore {
     root: PathBuf,
     instance: InstanceId,
     contents: Contents,
@@ -58,7 +58,7 @@ pub struct Directory {
     lock: Option<File>,
 }
 
-impl Directory {
+impl DirectoryStore {
     pub fn backups(root: &Path, instance: &InstanceId) -> Self {
         Self { root: root.to_owned(), instance: instance.clone(), contents: Contents::Backups, lock: None }
     }
@@ -180,14 +180,14 @@ impl Directory {
     }
 }
 
-impl Drop for Directory {
+impl Drop for DirectoryStore {
     fn drop(&mut self) {
         // Closing the file is not enough while a child process that is being spawned shares it.
         _ = self.lock.as_ref().map(File::unlock);
     }
 }
 
-impl Store for Directory {
+impl Store for DirectoryStore {
     fn local_path(&self) -> Option<&Path> {
         Some(&self.root)
     }

@@ -9,7 +9,7 @@ use blixard_host::backup::catalog::{Backup, BackupMetadata, Catalog, Entry};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::snapshot_index::Located;
 use blixard_host::backup::targets::Store;
-use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::volumes::checksum::Checksum;
 use blixard_host::volumes::copy::{self, Disk};
 use blixard_host::volumes::progress::Progress;
@@ -22,7 +22,7 @@ use crate::job::Job;
 /// Changes apply to this host's snapshots only.
 pub struct AllSnapshots<'a> {
     job: &'a Job,
-    own: Directory,
+    own: DirectoryStore,
     located: Vec<Located>,
 }
 
