@@ -15,7 +15,7 @@
 //! device, and a stop runs `gate remove-devices` in a unit of its own unless the cleanup has completed.
 //!
 //! `gate taps` and `gate consoles` are long-running services shared by all VMs: see [`bridge`] and [`service`].
-//! `gate disk-watch` runs on demand: see [`disk_watch`].
+//! `gate disk-watch` runs on demand: see [`guest_monitor`].
 //!
 //! The launcher runs as root and independently of the agent, so it uses only files, system calls and standard programs:
 //! no D-Bus and no async. Starting a VM is also single-threaded, because it changes the process's user.
@@ -67,7 +67,7 @@ use crate::runner::Runner;
 use crate::runner::script::boot_files::BootFiles;
 use crate::runner::script::qemu::StartMode;
 use crate::volumes::{VolumeDir, label, resize};
-use crate::{account, disk_watch, process, shell};
+use crate::{account, guest_monitor, process, shell};
 
 /// Arguments of the launcher (`blixard gate`), which only systemd units run.
 #[derive(Debug, clap::Args)]
@@ -117,8 +117,9 @@ pub enum LauncherCommand {
     Taps(bridge::Options),
     /// Run the console service, which serves the serial consoles of all VMs
     Consoles,
-    /// Run the disk watch service, which detects full and failed disks, and resumes the guests that wait for them
-    DiskWatch,
+    /// Run the guest monitor, which looks after the disks, disk limits and devices of QEMU guests
+    #[command(name = "disk-watch")]
+    GuestMonitor,
     /// Run the monitor of a shared mount, which reports it as usable and syncs the writes of stopped VMs
     Mount {
         #[arg(long)]
@@ -146,6 +147,22 @@ pub enum LauncherCommand {
     CleanTask { name: String },
     /// Write the output of one task to its recording
     TaskOutput,
+}
+
+impl LauncherCommand {
+    /// Returns what the process calls itself in its log messages.
+    const fn process_name(&self) -> &'static str {
+        match self {
+            Self::Taps(_) => "network",
+            Self::Consoles => "consoles",
+            Self::GuestMonitor => "guest monitor",
+            Self::Mount { .. } => "mount monitor",
+            Self::Access => "access check",
+            Self::Directories { .. } => "shares",
+            Self::TaskOutput => "task output",
+            _ => "launcher",
+        }
+    }
 }
 
 /// Returns the systemd unit template for VMs with this failover mode.
@@ -203,7 +220,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::EndHold { name } => parse_instance(name).map(|id| holds::backup::end(&run_dir, &id)),
         LauncherCommand::Taps(options) => bridge::run(&run_dir, options).map_err(LauncherError::TapService),
         LauncherCommand::Consoles => service::run(&run_dir).map_err(LauncherError::Consoles),
-        LauncherCommand::DiskWatch => disk_watch::run(&run_dir).map_err(LauncherError::DiskWatch),
+        LauncherCommand::GuestMonitor => guest_monitor::run(&run_dir).map_err(LauncherError::GuestMonitor),
         LauncherCommand::Mount { user, group, once, mount_point } => {
             let account = run_dir::Account { user: user.clone(), group: group.clone() };
             crate::shared_storage::monitor::run(&run_dir, mount_point, &account, *once).map_err(LauncherError::Mount)
@@ -220,7 +237,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         }
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
-    eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+    eprintln!("blixard {}: {}", args.command.process_name(), blixard_sys::error_chain(&error));
     ExitCode::from(match error {
         // The agent sees that the unit has stopped, reports it, and starts it once the volumes are present.
         LauncherError::Refused(_) | LauncherError::Volumes(_) => exit::REFUSED,
@@ -386,8 +403,8 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     }
     create_taps(run_dir, installed, &ids)?;
     devices::set_up(run_dir, installed, &ids).map_err(|source| LauncherError::Devices { name: name(), source })?;
-    if let Err(error) = disk_watch::request(run_dir, &installed.unit) {
-        eprintln!("blixard gate: {} will not resume automatically after a full disk: {error}", name());
+    if let Err(error) = guest_monitor::request(run_dir, &installed.unit) {
+        eprintln!("blixard launcher: {} will not resume automatically after a full disk: {error}", name());
     }
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
     let successor = run_dir::read(&run_dir.vm_successor(&installed.unit.instance)).map_err(file_error(&name()))?;
@@ -408,7 +425,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         .map_err(file_error(&name()))?;
     // The guest can run without a login key.
     if let Err(error) = login::install(&installed.work_dir, login) {
-        eprintln!("blixard gate: cannot install the `blixard ssh` key for {}: {error}", name());
+        eprintln!("blixard launcher: cannot install the `blixard ssh` key for {}: {error}", name());
     }
     if let Some(storage) = storage {
         let prepared = storage.prepare(&installed.unit.instance, &installed.work_dir);
@@ -417,10 +434,10 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     let sizes = runner.declared_volumes().filter(|_| reception.is_none()).unwrap_or_default();
     // The guest can run with a smaller image, which the agent reports.
     for error in resize::resize(&installed.work_dir, &sizes, &noted_images) {
-        eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+        eprintln!("blixard launcher: {}", blixard_sys::error_chain(&error));
     }
     for error in reception.is_none().then(|| label::label_images(&installed.work_dir, runner)).into_iter().flatten() {
-        eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+        eprintln!("blixard launcher: {}", blixard_sys::error_chain(&error));
     }
     Ok(reception.map_or(Start::Boot(mode), Start::Reception))
 }
@@ -440,7 +457,7 @@ fn create_taps(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) ->
 fn check_shares(installed: &InstalledVm, runner: &Runner) -> Result<(), LauncherError> {
     for denied in directory_shares::check_access(runner).map_err(LauncherError::Directories)? {
         eprintln!(
-            "blixard gate: the guest cannot read the shared file {}, because the VM user cannot",
+            "blixard launcher: the guest cannot read the shared file {}, because the VM user cannot",
             shell::word(denied)
         );
     }

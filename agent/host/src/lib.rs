@@ -3,10 +3,10 @@
 pub mod account;
 pub mod backup;
 pub mod console;
-pub mod disk_watch;
 pub mod fence;
 pub mod files;
 pub mod guest;
+pub mod guest_monitor;
 pub mod health;
 pub mod hypervisor;
 pub mod import;

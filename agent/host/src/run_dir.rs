@@ -107,11 +107,11 @@ impl RunDir {
     pub fn consoles(&self) -> PathBuf {
         self.0.join("consoles.sock")
     }
-    /// The disk watch service's socket.
-    pub fn disk_watch(&self) -> PathBuf {
+    /// The guest monitor's socket.
+    pub fn guest_monitor(&self) -> PathBuf {
         self.0.join("disk-watch.sock")
     }
-    /// Holds [`FileSystems`](crate::disk_watch::file_systems::FileSystems) while one of them has a fault.
+    /// Holds [`FileSystems`](crate::guest_monitor::file_systems::FileSystems) while one of them has a fault.
     pub fn file_systems(&self) -> PathBuf {
         self.0.join("file-systems.json")
     }
@@ -191,19 +191,19 @@ impl RunDir {
     pub fn vm_control_lock(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.control-lock"))
     }
-    /// Holds a [`DiskFull`](crate::disk_watch::DiskFull) while QEMU has paused the guest for lack of space.
+    /// Holds a [`DiskFull`](crate::guest_monitor::DiskFull) while QEMU has paused the guest for lack of space.
     pub fn vm_disk_full(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.disk-full"))
     }
-    /// Holds a [`DiskError`](crate::disk_watch::DiskError) once a disk of the guest has returned IO errors.
+    /// Holds a [`DiskError`](crate::guest_monitor::DiskError) once a disk of the guest has returned IO errors.
     pub fn vm_disk_error(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.disk-error"))
     }
-    /// Holds an [`IoRecord`](crate::disk_watch::guest_io::IoRecord) while QEMU runs a guest with a writable disk.
+    /// Holds an [`IoRecord`](crate::guest_monitor::guest_io::IoRecord) while QEMU runs a guest with a writable disk.
     pub fn vm_disk_io(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.disk-io"))
     }
-    /// Holds the [`ImageFault`](crate::disk_watch::image::ImageFault)s of a running guest that has any.
+    /// Holds the [`ImageFault`](crate::guest_monitor::image::ImageFault)s of a running guest that has any.
     pub fn vm_image_faults(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.image-faults"))
     }

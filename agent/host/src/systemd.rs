@@ -77,7 +77,7 @@ const START_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps the VMs' taps attached to the bridge. Its state changes when it has something to report.
 const TAPS_UNIT: &str = "blixard-taps.service";
 /// Detects full and failed disks. Its state also changes when it has something to report.
-const DISK_WATCH_UNIT: &str = "blixard-disk-watch.service";
+const GUEST_MONITOR_UNIT: &str = "blixard-disk-watch.service";
 
 /// The host settings that apply to every unit.
 #[derive(Clone, Debug)]
@@ -122,7 +122,7 @@ impl<N: NixStore> Systemd<N> {
             AUTO_PREFIX,
             TASK_PREFIX,
             TAPS_UNIT,
-            DISK_WATCH_UNIT,
+            GUEST_MONITOR_UNIT,
             holds::backup::UNIT_PREFIX,
         ])
         .await

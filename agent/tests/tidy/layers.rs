@@ -22,7 +22,7 @@ const HOST: &[&str] = &[
     "task_output",
     "net",
     "guest",
-    "disk_watch",
+    "guest_monitor",
     "console",
     "health",
     "inventory",

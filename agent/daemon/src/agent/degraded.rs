@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use blixard_cluster::server::NodeError;
 use blixard_host::run_dir::RunDir;
-use blixard_host::{disk_watch, inventory};
+use blixard_host::{guest_monitor, inventory};
 use blixard_sys::ErrorText;
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
@@ -43,7 +43,7 @@ pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiv
         let mut samples = tokio::time::interval(GUEST_POLL_INTERVAL);
         loop {
             samples.tick().await;
-            let paused: Vec<_> = disk_watch::waiting(&run_dir).keys().map(ToString::to_string).collect();
+            let paused: Vec<_> = guest_monitor::waiting(&run_dir).keys().map(ToString::to_string).collect();
             stage.send_replace(Stage::Failed(with_paused_guests(&reason, &paused)));
         }
     };

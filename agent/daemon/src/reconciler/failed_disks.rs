@@ -11,8 +11,8 @@ use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_core::unit::VmUnit;
-use blixard_host::disk_watch::file_systems::{FileSystems, PROBE_INTERVAL};
-use blixard_host::disk_watch::{self, GuestFaults};
+use blixard_host::guest_monitor::file_systems::{FileSystems, PROBE_INTERVAL};
+use blixard_host::guest_monitor::{self, GuestFaults};
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::{VolumeDir, mounts};
@@ -42,7 +42,7 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, run_dir: RunDir, volum
         let file_systems = FileSystems::read(&run_dir);
         if (has_volumes || file_systems.has_fault()) && probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
             probed_at = Some(Instant::now());
-            let requested = disk_watch::request_probes(&run_dir, &root);
+            let requested = guest_monitor::request_probes(&run_dir, &root);
             if let Err(error) = &requested
                 && !is_unreachable
             {

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
-use blixard_host::disk_watch::file_systems::{FileSystems, HANG_TIMEOUT};
-use blixard_host::disk_watch::{self, DiskError, DiskFull};
 use blixard_host::files::probe::Condition;
+use blixard_host::guest_monitor::file_systems::{FileSystems, HANG_TIMEOUT};
+use blixard_host::guest_monitor::{self, DiskError, DiskFull};
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_proto::api::Problem;
@@ -15,7 +15,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 
 use crate::api::view::surviving_copies::safe_step;
 
-/// What the disk watch service has found.
+/// What the guest monitor has found.
 pub struct DiskFaults {
     file_systems: FileSystems,
     errors: BTreeMap<InstanceId, DiskError>,
@@ -27,9 +27,9 @@ impl DiskFaults {
     pub fn read(run_dir: &RunDir) -> Self {
         Self {
             file_systems: FileSystems::read(run_dir),
-            errors: disk_watch::errors(run_dir),
-            full: disk_watch::waiting(run_dir),
-            limit_errors: disk_watch::limit_errors(run_dir),
+            errors: guest_monitor::errors(run_dir),
+            full: guest_monitor::waiting(run_dir),
+            limit_errors: guest_monitor::limit_errors(run_dir),
         }
     }
 

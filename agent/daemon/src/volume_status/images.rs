@@ -1,7 +1,7 @@
-//! The problems that the disk watch service has found with guests from disk images.
+//! The problems that the guest monitor has found with guests from disk images.
 
 use blixard_core::types::InstanceId;
-use blixard_host::disk_watch::image::{self, ImageFault};
+use blixard_host::guest_monitor::image::{self, ImageFault};
 use blixard_host::import::boot::Mismatch;
 use blixard_host::run_dir::RunDir;
 use blixard_proto::api::Problem;

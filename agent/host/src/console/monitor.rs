@@ -85,7 +85,7 @@ impl GuestMonitor {
             None => run_dir::remove(&self.files.message()),
         };
         if let Err(error) = saved {
-            eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+            eprintln!("blixard consoles: {}", blixard_sys::error_chain(&error));
         }
     }
 
@@ -125,7 +125,7 @@ impl GuestMonitor {
         let killed = groups.lines().any(|group| Path::new(group).iter().any(|name| name == &*self.unit));
         self.record(ObservedExit { cause, killed });
         if killed && let Err(error) = pidfd_send_signal(&process, Signal::KILL) {
-            eprintln!("blixard gate: cannot kill {} after its guest stopped ({cause}): {error}", self.unit);
+            eprintln!("blixard consoles: cannot kill {} after its guest stopped ({cause}): {error}", self.unit);
         }
     }
 
@@ -140,7 +140,7 @@ impl GuestMonitor {
         if self.is_current()
             && let Err(error) = run_dir::write(&self.files.console(), &observed)
         {
-            eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+            eprintln!("blixard consoles: {}", blixard_sys::error_chain(&error));
         }
     }
 

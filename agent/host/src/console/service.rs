@@ -173,7 +173,7 @@ impl ConsoleService {
             if events.is_empty() {
                 self.pending.push(connection);
             } else if let Err(error) = self.handle_request(connection, log) {
-                eprintln!("blixard gate: console request failed: {error}");
+                eprintln!("blixard consoles: console request failed: {error}");
             }
         }
         if own[0].contains(PollFlags::IN)

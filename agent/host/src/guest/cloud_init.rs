@@ -59,7 +59,7 @@ fn build(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, CloudInitErr
         if name == "user-data"
             && let Some(defect) = user_data::defect(&contents)
         {
-            eprintln!("blixard gate: cloud-init will ignore the user data in {}: {defect}", word(&path));
+            eprintln!("blixard launcher: cloud-init will ignore the user data in {}: {defect}", word(&path));
         }
         if name == NETWORK_CONFIG && unit.addresses.is_some() {
             contents = with_addresses(&contents, runner, unit)

@@ -50,7 +50,7 @@ pub fn grant_root_access(run_dir: &RunDir, runner: &Runner, work_dir: &Path, acc
         Ok(())
     };
     if let Err(error) = attempt() {
-        eprintln!("blixard gate: cannot give the agent access to the hypervisor's sockets: {error}");
+        eprintln!("blixard launcher: cannot give the agent access to the hypervisor's sockets: {error}");
     }
 }
 

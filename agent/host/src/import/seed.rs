@@ -80,7 +80,7 @@ pub fn create_missing(runner: &Runner, directory: &Path, owner: &AccountIds) -> 
     }
     for (volume, source) in missing.iter().filter_map(|volume| Some((volume, volume.source()?))) {
         // A large image takes minutes, in which the guest prints nothing.
-        eprintln!("blixard gate: creating {} from {}", word(&volume.image), word(source));
+        eprintln!("blixard launcher: creating {} from {}", word(&volume.image), word(source));
     }
     let seeder = Seeder { runner, directory, owner, progress: &Progress::default() };
     // All volumes are complete before the first one appears, so that a failed conversion leaves none.

@@ -88,8 +88,8 @@ pub enum LauncherError {
     Purge(#[source] io::Error),
     #[error("cannot serve VM consoles")]
     Consoles(#[source] io::Error),
-    #[error("cannot watch the disks")]
-    DiskWatch(#[source] io::Error),
+    #[error("cannot monitor the guests")]
+    GuestMonitor(#[source] io::Error),
     #[error(
         "cannot find the runner program {}\nhint: check that the store path is a microVM runner",
         program.display()

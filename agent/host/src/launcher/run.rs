@@ -50,7 +50,7 @@ impl Terminal {
         match self.0.map(|terminal| terminal.and_then(|terminal| Ok((terminal.try_clone()?, terminal)))) {
             None => {}
             Some(Ok((input, output))) => drop(command.stdin(input).stdout(output)),
-            Some(Err(error)) => eprintln!("blixard gate: starting {name} without a console: {error}"),
+            Some(Err(error)) => eprintln!("blixard launcher: starting {name} without a console: {error}"),
         }
     }
 }

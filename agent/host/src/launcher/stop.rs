@@ -64,19 +64,19 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
     let _ = sd_notify::notify(&[NotifyState::Custom(&extension)]);
     // A full run directory must not prevent a clean shutdown.
     let record = StopRecord::create(&run_dir.vm_run(id).stop());
-    let record = record.inspect_err(|error| eprintln!("blixard gate: {}", blixard_sys::error_chain(error))).ok();
+    let record = record.inspect_err(|error| eprintln!("blixard launcher: {}", blixard_sys::error_chain(error))).ok();
     let deadline = Instant::now() + timeout;
     let resumed =
         Connection::open(run_dir, id).and_then(|mut guest| Holds::of(run_dir, id).override_for_stop(&mut guest));
     if let Err(error) = resumed {
-        eprintln!("blixard gate: cannot ensure that {id} is resumed before shutdown: {error}");
+        eprintln!("blixard launcher: cannot ensure that {id} is resumed before shutdown: {error}");
     }
     let outcome = shut_down(&installed, pid, &main, deadline);
     let cause = *outcome.as_ref().unwrap_or(&ExitCause::NoShutdownRequest);
     if cause != ExitCause::Shutdown {
-        eprintln!("blixard gate: {id}: {cause}");
+        eprintln!("blixard launcher: {id}: {cause}");
         if let Some(Err(error)) = record.map(|record| record.set(cause)) {
-            eprintln!("blixard gate: cannot record why {id} stopped: {error}");
+            eprintln!("blixard launcher: cannot record why {id} stopped: {error}");
         }
     }
     if cause == ExitCause::StopTimeout {
@@ -215,7 +215,7 @@ fn run_script(mut script: Child, main: &OwnedFd, until: Instant) -> io::Result<b
     if has_exited && !is_gone {
         let status = script.wait()?;
         if !status.success() {
-            eprintln!("blixard gate: microvm-shutdown failed: {status}");
+            eprintln!("blixard launcher: microvm-shutdown failed: {status}");
         }
         return Ok(status.success());
     }

@@ -65,7 +65,7 @@ fn create_recording(run_dir: &RunDir, installed: &InstalledTask) -> Option<Recor
     let dir = installed.work_dir.parent()?;
     retention::prune(dir, run_dir)
         .and_then(|_| Recording::start(&run_dir.task_output(), &task_output::path(dir, id)))
-        .inspect_err(|error| eprintln!("blixard gate: cannot record the output of {id}: {error}"))
+        .inspect_err(|error| eprintln!("blixard launcher: cannot record the output of {id}: {error}"))
         .ok()
 }
 

@@ -72,7 +72,7 @@ pub fn serve() -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept()?;
         if let Err(error) = receive(&stream).and_then(|request| send(&stream, &check(&request, &mut directories)?)) {
-            eprintln!("blixard gate: cannot check access to secrets: {}", blixard_sys::error_chain(&error));
+            eprintln!("blixard access check: cannot check access to secrets: {}", blixard_sys::error_chain(&error));
         }
     }
 }

@@ -114,8 +114,8 @@ impl FailureLog {
         let failure = result.err().map(|error| error.to_string());
         match &failure {
             _ if failure == self.0 => {}
-            Some(cause) => eprintln!("blixard gate: cannot {action} {}: {cause}", mount_point.display()),
-            None => eprintln!("blixard gate: can {action} {} again", mount_point.display()),
+            Some(cause) => eprintln!("blixard mount monitor: cannot {action} {}: {cause}", mount_point.display()),
+            None => eprintln!("blixard mount monitor: can {action} {} again", mount_point.display()),
         }
         self.0 = failure;
     }

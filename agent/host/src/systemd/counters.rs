@@ -7,9 +7,9 @@ use std::path::Path;
 use blixard_core::types::InstanceId;
 use blixard_core::unit::{DiskIo, Usage, VmUnit};
 
-use crate::disk_watch::guest_io::IoRecord;
 use crate::fence::{cgroup_root, unit_groups};
 use crate::guest::network;
+use crate::guest_monitor::guest_io::IoRecord;
 use crate::inventory::pressure;
 use crate::run_dir::RunDir;
 

@@ -14,9 +14,9 @@ use zbus::OwnedObjectPath;
 
 use super::bus::{Bus, BusError};
 use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners, switch};
-use crate::disk_watch::GuestFaults;
 use crate::fence::{self, cgroup_root};
 use crate::files::names_in;
+use crate::guest_monitor::GuestFaults;
 use crate::hypervisor::holds::Holds;
 use crate::launcher::backoff::{self, RestartBackoff};
 use crate::launcher::ready::AWAITING_NOTIFICATION_STATUS;

@@ -10,13 +10,13 @@ use blixard_core::unit::{GuestAccess, Observed, VmUnit};
 use tokio::task::JoinHandle;
 
 use super::{Systemd, UnitsError};
-use crate::disk_watch::GuestFaults;
 use crate::guest::exec::{self, Connection, ExecError};
 use crate::guest::{agent_exec, network};
+use crate::guest_monitor::GuestFaults;
 use crate::hypervisor::guest_agent::{GuestAgent, GuestAgentError};
 use crate::hypervisor::holds::{Hold, Holds};
 use crate::nix::NixStore;
-use crate::{disk_watch, fence};
+use crate::{fence, guest_monitor};
 
 /// Timeout for a command that sets the guest's clock.
 const CLOCK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const MAX_CLOCK_STEPS: usize = 3;
 const MAX_CLOCK_LOGINS: usize = 8;
 /// How long a resume waits for the clock to be set. A slower guest gets it in the background.
 const CLOCK_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a resume waits for the disk watch service to see the guest running.
+/// How long a resume waits for the guest monitor to see the guest running.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl<N: NixStore> Systemd<N> {
@@ -78,7 +78,7 @@ impl<N: NixStore> Systemd<N> {
         };
         if obstacle().is_some() {
             // An operator may have stopped the service.
-            let _ = disk_watch::request(&self.run_dir, vm);
+            let _ = guest_monitor::request(&self.run_dir, vm);
         }
         while let Some(error) = obstacle() {
             if !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {

@@ -7,8 +7,8 @@ use blixard_core::types::{InstanceId, StorePath};
 use blixard_core::unit::VmUnit;
 
 use super::{Systemd, UnitsError};
-use crate::disk_watch::file_systems::FileSystems;
 use crate::files::probe::Condition;
+use crate::guest_monitor::file_systems::FileSystems;
 use crate::run_dir;
 use crate::runner::Runner;
 use crate::volumes::backup_history::TargetKind;

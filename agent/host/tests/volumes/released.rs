@@ -11,8 +11,8 @@ use blixard_core::types::{InstanceId, Timestamp};
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::disk_watch::guest_io::IoRecord;
-use blixard_host::disk_watch::image::ImageFault;
+use blixard_host::guest_monitor::guest_io::IoRecord;
+use blixard_host::guest_monitor::image::ImageFault;
 use blixard_host::net::exchange;
 use blixard_host::run_dir::{self, InstalledVm, RunDir, RunRecord};
 use blixard_host::volumes::VolumeDir;
@@ -118,7 +118,7 @@ fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
 }
 
 #[test]
-fn the_disk_io_of_a_released_disk_watch_service_is_read() {
+fn the_disk_io_of_a_released_guest_monitor_is_read() {
     let [_, since_level_8 @ ..] = releases();
     for release in since_level_8 {
         assert_round_trip::<IoRecord>(&RunDir::new(release.join("run/source")).vm_disk_io(&mail()));

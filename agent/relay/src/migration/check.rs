@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use blixard_core::migration::{Failure, Order};
 use blixard_core::types::StorePath;
-use blixard_host::disk_watch::file_systems::PROBE_INTERVAL;
 use blixard_host::files::probe::{Condition, probe};
 use blixard_host::guest::saved_files;
+use blixard_host::guest_monitor::file_systems::PROBE_INTERVAL;
 use blixard_host::hypervisor::drives;
 use blixard_host::runner::Runner;
 use blixard_host::runner::script::boot_files::BootFiles;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
-use blixard_host::disk_watch::image::declared_disks;
+use blixard_host::guest_monitor::image::declared_disks;
 use blixard_host::import::adopt::declaration::volume_declaration;
 use blixard_host::import::boot::{Firmware, Hardware};
 use blixard_host::import::{BOOT_DISK, ImportError, ImportRequest, Selection, prepare_import};

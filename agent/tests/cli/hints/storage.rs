@@ -1,10 +1,10 @@
-//! The hints of disks and volumes. The tests write what the disk watch service and the relays would find.
+//! The hints of disks and volumes. The tests write what the guest monitor and the relays would find.
 
 use blixard_core::replication::CopyState;
 use blixard_core::types::Timestamp;
-use blixard_host::disk_watch::DiskError;
-use blixard_host::disk_watch::file_systems::FileSystems;
 use blixard_host::files::probe::Condition;
+use blixard_host::guest_monitor::DiskError;
+use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::relay::Status;
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumeDir;

@@ -16,7 +16,7 @@ def switch(host, old, new):
     listed = host.succeed("systemctl list-units --plain --no-legend --full --state=active,activating 'blixard*.service'")
     plan = switching.plan([line.split()[0] for line in listed.splitlines()], old, new)
     assert not plan.stop, plan
-    # The disk watch service is active for a few seconds after each start of a VM.
+    # The guest monitor is active for a few seconds after each start of a VM.
     resident = [unit for unit in plan.restart if unit != "blixard-disk-watch.service"]
     assert resident == ["blixard-consoles.service", "blixard-taps.service", "blixard.service"], plan
     for file, text in new.items():

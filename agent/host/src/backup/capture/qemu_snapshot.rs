@@ -212,7 +212,7 @@ impl Snapshot {
                 monitor.execute("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
             }
         }
-        // QEMU pauses the guest if the overlay ran out of space. If this fails, the disk watch service tries again.
+        // QEMU pauses the guest if the overlay ran out of space. If this fails, the guest monitor tries again.
         if let Some(instance) = &instance
             && monitor.execute("query-status", &json!({}))?["status"] == "io-error"
         {

@@ -79,7 +79,7 @@ pub(crate) fn end(run_dir: &RunDir, id: &InstanceId) {
         if !is_held(run_dir, id) {
             return;
         }
-        eprintln!("blixard gate: cannot resume {id} yet: {}", blixard_sys::error_chain(&error));
+        eprintln!("blixard launcher: cannot resume {id} yet: {}", blixard_sys::error_chain(&error));
         thread::sleep(RETRY_DELAY);
     }
     // A full run directory costs only the correction of the clock.

@@ -68,7 +68,7 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
                 };
                 guest.poll_while(main);
             }
-            Err(error) => eprintln!("blixard gate: cannot watch the disks of {id}: {}", error_chain(&error)),
+            Err(error) => eprintln!("blixard guest monitor: cannot watch the disks of {id}: {}", error_chain(&error)),
         }
     }
     let _ = fs::remove_file(run_dir.vm_disk_io(id));
@@ -150,7 +150,7 @@ impl Guest<'_> {
         let mut monitor = self.connect()?;
         let id = &self.installed.unit.instance;
         if Holds::of(self.run_dir, id).wake_unless_held(&mut monitor)? {
-            eprintln!("blixard gate: {id} had suspended itself, and was woken; disable sleep in the guest");
+            eprintln!("blixard guest monitor: {id} had suspended itself, and was woken; disable sleep in the guest");
         }
         let stalled = qemu::stalled_images(&mut monitor).map_err(io::Error::other)?;
         // A change of the limits waits for the requests in flight.
@@ -220,7 +220,7 @@ impl Guest<'_> {
     fn record_io(&self, counters: DiskIo) {
         let record = IoRecord { at_ns: boot_time::now().0, counters, limit_error: self.limit_error.clone() };
         if let Err(error) = run_dir::write(&self.run_dir.vm_disk_io(&self.installed.unit.instance), &record) {
-            eprintln!("blixard gate: {}", error_chain(&error));
+            eprintln!("blixard guest monitor: {}", error_chain(&error));
         }
     }
 
@@ -248,10 +248,12 @@ fn record(run_dir: &RunDir, id: &InstanceId, faults: &GuestFaults) {
     }
     match faults {
         GuestFaults { full: Some(full), .. } => {
-            eprintln!("blixard gate: {id} is paused: no space left for {}", full.image);
+            eprintln!("blixard guest monitor: {id} is paused: no space left for {}", full.image);
         }
-        GuestFaults { error: Some(error), .. } => eprintln!("blixard gate: {id} has IO errors on {}", error.image),
-        _ => eprintln!("blixard gate: {id} no longer waits for its disk"),
+        GuestFaults { error: Some(error), .. } => {
+            eprintln!("blixard guest monitor: {id} has IO errors on {}", error.image)
+        }
+        _ => eprintln!("blixard guest monitor: {id} no longer waits for its disk"),
     }
     let has_resumed = before.pause().is_some() && faults.pause().is_none();
     let results = [
@@ -260,7 +262,7 @@ fn record(run_dir: &RunDir, id: &InstanceId, faults: &GuestFaults) {
         store(&run_dir.vm_disk_full(id), faults.full.as_ref()),
     ];
     for error in results.into_iter().filter_map(Result::err) {
-        eprintln!("blixard gate: {}", error_chain(&error));
+        eprintln!("blixard guest monitor: {}", error_chain(&error));
     }
     notify_agent();
 }

@@ -1,4 +1,4 @@
-//! The disk watch service, which detects full, failed and hanging disks, and resumes the guests that QEMU paused for them.
+//! The guest monitor, which detects full, failed and hanging disks, and resumes the guests that QEMU paused for them.
 //! It also counts and limits the disk IO of these guests, wakes any that has suspended itself, and looks after the
 //! hardware of those from disk images.
 //!
@@ -123,7 +123,7 @@ pub fn request_probes(run_dir: &RunDir, root: &Path) -> io::Result<()> {
 fn send(run_dir: &RunDir, request: &[u8]) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    match socket.send_to(request, run_dir.disk_watch()) {
+    match socket.send_to(request, run_dir.guest_monitor()) {
         // The queue is full, so the service has yet to start. It then finds all running VMs.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
         sent => sent.map(drop),

@@ -108,7 +108,7 @@ impl ImageWatch {
         if found != faults(run_dir, instance)
             && let Err(error) = run_dir::write(&run_dir.vm_image_faults(instance), &found)
         {
-            eprintln!("blixard gate: {}", error_chain(&error));
+            eprintln!("blixard guest monitor: {}", error_chain(&error));
         }
     }
 }

@@ -125,8 +125,8 @@ impl Prober {
             _ => return,
         };
         match written {
-            Ok(()) => eprintln!("blixard gate: the file systems of the volumes are now {:?}", self.found),
-            Err(error) => eprintln!("blixard gate: {}", error_chain(&error)),
+            Ok(()) => eprintln!("blixard guest monitor: the file systems of the volumes are now {:?}", self.found),
+            Err(error) => eprintln!("blixard guest monitor: {}", error_chain(&error)),
         }
         notify_agent();
     }

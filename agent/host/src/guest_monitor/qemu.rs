@@ -1,4 +1,4 @@
-//! Reads what the disk watch service needs from QEMU's command line and monitor.
+//! Reads what the guest monitor needs from QEMU's command line and monitor.
 
 use std::path::PathBuf;
 

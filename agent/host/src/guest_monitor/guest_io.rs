@@ -12,7 +12,7 @@ use crate::run_dir::{self, RunDir};
 /// The throttle group of all writable disks, which makes them share the limits.
 const GROUP: &str = "blixard";
 
-/// What the disk watch service has last read from a guest's QEMU.
+/// What the guest monitor has last read from a guest's QEMU.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IoRecord {
     /// The time of the reading, in nanoseconds since the host's boot.
