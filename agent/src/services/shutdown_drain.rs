@@ -10,6 +10,7 @@ use blixard_daemon::config::Config;
 use blixard_host::run_dir;
 use blixard_proto::api as proto;
 use blixard_proto::state::Availability;
+use blixard_sys::program::{self, Keep};
 use clap::Args;
 
 use crate::client::connect;
@@ -22,6 +23,8 @@ use crate::values::duration;
 
 /// Time within which a server that is shutting down becomes unreachable.
 const SHUTDOWN_DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a query of systemd, which is busy during a shutdown. Without its response, the host is not drained.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between drain attempts, which gives another server time to take over.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -39,7 +42,7 @@ pub struct ShutdownDrainArgs {
 ///
 /// Gives up if there is no quorum. Remaining VMs then stop with the host.
 pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
-    if !is_system_stopping()? {
+    if !is_system_stopping().await? {
         return print("this host is not shutting down; its VMs keep running\n");
     }
     let begun = Instant::now();
@@ -67,7 +70,7 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     };
     let too_long = |_| CliError::NotDrained { name: config.name().to_string(), seconds: args.timeout.as_secs() };
     let drained = tokio::time::timeout(args.timeout, drained).await.map_err(too_long);
-    if keeps_run_directory() {
+    if keeps_run_directory().await {
         // Make the next start look like a boot to the cluster: the host is uncordoned, and its manifest does not count
         // as a new switch.
         for file in [config.last_offer(), boot::file(&config.node.run_dir)] {
@@ -77,7 +80,7 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
         }
     }
     let left = args.timeout.saturating_sub(begun.elapsed());
-    if is_rebooting() && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
+    if is_rebooting().await && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
         eprintln!("timed out waiting for other servers to return; rebooting anyway");
     }
     drained?
@@ -122,24 +125,28 @@ fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Opt
 }
 
 /// Returns whether the system is rebooting. A host that powers off does not wait for its turn.
-fn is_rebooting() -> bool {
+async fn is_rebooting() -> bool {
     let reboots = ["reboot.target", "kexec.target", "soft-reboot.target"];
-    systemctl(&["list-jobs", "--no-legend"]).is_ok_and(|jobs| reboots.iter().any(|target| jobs.contains(target)))
+    systemctl(&["list-jobs", "--no-legend"]).await.is_ok_and(|jobs| reboots.iter().any(|target| jobs.contains(target)))
 }
 
 /// Returns whether systemd is shutting down or rebooting.
-fn is_system_stopping() -> Result<bool, CliError> {
+async fn is_system_stopping() -> Result<bool, CliError> {
     // Ignore the exit status, which is 0 only in the state "running".
-    Ok(systemctl(&["is-system-running"])? == "stopping")
+    Ok(systemctl(&["is-system-running"]).await? == "stopping")
 }
 
 /// Returns whether the system restarts with the same kernel and `/run`, as with `systemctl soft-reboot`.
-fn keeps_run_directory() -> bool {
-    systemctl(&["list-jobs", "--no-legend", "soft-reboot.target"]).is_ok_and(|jobs| jobs.contains("soft-reboot.target"))
+async fn keeps_run_directory() -> bool {
+    systemctl(&["list-jobs", "--no-legend", "soft-reboot.target"])
+        .await
+        .is_ok_and(|jobs| jobs.contains("soft-reboot.target"))
 }
 
-fn systemctl(args: &[&str]) -> Result<String, CliError> {
-    let output = Command::new("systemctl").args(args).output().map_err(CliError::Systemctl)?;
+async fn systemctl(args: &[&str]) -> Result<String, CliError> {
+    let mut command = Command::new("systemctl");
+    command.args(args);
+    let output = program::run(command, "", Keep::All, SYSTEMCTL_TIMEOUT).await.map_err(CliError::Systemctl)?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 

@@ -4,9 +4,12 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, open};
+use socket2::{Domain, SockAddr, Socket, Type};
 
 /// A directory entry that stays the same between its check and its use.
 pub struct Pinned {
@@ -39,6 +42,17 @@ impl Pinned {
             pinned = Self::open(&pinned.path().join(component))?;
         }
         if pinned.metadata.file_type().is_socket() { Ok(pinned) } else { Err(io::Error::other("it is not a socket")) }
+    }
+
+    /// Connects to the pinned socket. The timeout also applies to each write.
+    ///
+    /// # Errors
+    /// Nothing is listening, or the backlog stays full, as that of a hung hypervisor does.
+    pub fn connect(&self, timeout: Duration) -> io::Result<UnixStream> {
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.set_write_timeout(Some(timeout))?;
+        socket.connect(&SockAddr::unix(self.path())?)?;
+        Ok(socket.into())
     }
 
     /// Returns a path to the entry, which is valid while this value exists. It always fits into a socket address.

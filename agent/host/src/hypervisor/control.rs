@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
 use crate::fence::processes_of;
 use crate::files::pinned::Pinned;
 use crate::hypervisor::qmp::Monitor;
+use crate::process::output_within;
 use crate::run_dir::InstalledVm;
 use crate::runner::Runner;
 
@@ -101,7 +101,7 @@ impl ControlSocket {
                 let (directory, name) = self.split();
                 let mut command = Command::new(program);
                 command.args([choose("suspend", "resume"), name]).current_dir(directory).stdin(Stdio::null());
-                let status = command.status()?;
+                let status = output_within(&mut command, PAUSE_TIMEOUT)?.status;
                 status.success().then_some(()).ok_or_else(|| io::Error::other(format!("crosvm failed: {status}")))
             }
         }
@@ -114,14 +114,8 @@ impl ControlSocket {
 
     fn connect(&self, timeout: Duration) -> io::Result<UnixStream> {
         let (directory, name) = self.split();
-        let socket = Pinned::socket(directory, Path::new(name))?;
-        let address = SocketAddrUnix::new(socket.path())?;
-        let stream =
-            UnixStream::from(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
+        let stream = Pinned::socket(directory, Path::new(name))?.connect(timeout)?;
         stream.set_read_timeout(Some(timeout))?;
-        // This also bounds the connect, which blocks while the backlog of a hung hypervisor is full.
-        stream.set_write_timeout(Some(timeout))?;
-        connect(&stream, &address)?;
         Ok(stream)
     }
 

@@ -17,7 +17,6 @@ use ring::rand::{SystemRandom, generate};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
-use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::files::pinned::Pinned;
 use crate::runner::GUEST_AGENT_SOCKET;
@@ -98,12 +97,8 @@ impl GuestAgent {
     /// # Errors
     /// The guest runs no agent, is paused, or does not thaw.
     pub fn connect(directory: &Path, timeout: Duration) -> Result<Self, GuestAgentError> {
-        let path = Pinned::socket(directory, Path::new(GUEST_AGENT_SOCKET))?;
-        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        // This also limits the wait for a place in QEMU's backlog.
-        socket.set_write_timeout(Some(timeout))?;
-        socket.connect(&SockAddr::unix(path.path())?)?;
-        let mut agent = Self { stream: BufReader::new(socket.into()), timeout };
+        let stream = Pinned::socket(directory, Path::new(GUEST_AGENT_SOCKET))?.connect(timeout)?;
+        let mut agent = Self { stream: BufReader::new(stream), timeout };
         agent.synchronise()?;
         match agent.execute::<String>("guest-fsfreeze-status", &json!({})) {
             Ok(status) if status == "frozen" => agent.thaw().map_err(|error| GuestAgentError::Frozen(error.into()))?,

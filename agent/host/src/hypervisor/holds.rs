@@ -143,7 +143,8 @@ impl<'a> Holds<'a> {
         self.file(hold).map(File::create).transpose()?;
         hypervisor.send(Request::Pause).inspect_err(|error| {
             // A pause that has timed out may yet take effect. The unit of a backup follows it with a resume.
-            let is_pending = hold == Hold::Operator && error.kind() == io::ErrorKind::WouldBlock;
+            let has_timed_out = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
+            let is_pending = hold == Hold::Operator && has_timed_out;
             if is_new && !is_pending {
                 _ = self.remove(hold);
             }

@@ -17,6 +17,9 @@ use serde_json::{Value, json};
 use crate::files::fd_passing;
 use crate::files::pinned::Pinned;
 
+/// Timeout for a place in QEMU's backlog, which polls soon fill while QEMU is slow. A backup that gave up then would leave
+/// its overlay attached to a healthy guest.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for a response. Another client may be served first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A longer message is cut off, and so is invalid.
@@ -138,10 +141,9 @@ pub(crate) fn all(list: &Value) -> impl Iterator<Item = &Value> {
 /// Connects to a socket in `directory`, whose path may exceed the length limit of a socket address.
 ///
 /// # Errors
-/// Fails if nothing is listening.
+/// Fails if nothing is listening, or if QEMU hangs.
 pub fn connect(directory: &Path, socket: &str) -> io::Result<UnixStream> {
-    let socket = Pinned::socket(directory, Path::new(socket))?;
-    let stream = UnixStream::connect(socket.path())?;
+    let stream = Pinned::socket(directory, Path::new(socket))?.connect(CONNECT_TIMEOUT)?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }

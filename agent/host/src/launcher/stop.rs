@@ -11,7 +11,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{ExitCause, InstanceId};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
     waitpgid,
@@ -23,6 +22,7 @@ use crate::account::{self, AccountIds};
 use crate::hypervisor::ControlSocket;
 use crate::hypervisor::guest_agent::GuestAgent;
 use crate::hypervisor::holds::{Connection, Holds};
+use crate::process::wait;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -239,20 +239,6 @@ fn kill(main: &OwnedFd) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Waits until a process exits or `until` passes. Returns which processes have exited.
-fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result<[bool; N]> {
-    let mut fds = processes.map(|fd| PollFd::new(fd, PollFlags::IN));
-    loop {
-        let remaining =
-            Timespec::try_from(until.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
-        match poll(&mut fds, Some(&remaining)) {
-            Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-            Ok(_) => return Ok(fds.map(|fd| fd.revents().contains(PollFlags::IN))),
-        }
-    }
 }
 
 #[cfg(test)]

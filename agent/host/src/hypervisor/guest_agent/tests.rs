@@ -4,6 +4,8 @@ use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 
+use socket2::{Domain, SockAddr, Socket, Type};
+
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,8 +3,10 @@
 //! A pause through the hypervisor notifies the guest kernel (`KVM_KVMCLOCK_CTRL`), which then reports no soft lockups.
 //! SIGSTOP does not, so it is used only if there is no control socket.
 
-use std::fs::File;
-use std::io;
+use std::fs::{File, TryLockError};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use blixard_core::types::InstanceId;
 use rustix::io::Errno;
@@ -17,6 +19,10 @@ use crate::hypervisor::ControlSocket;
 use crate::hypervisor::control::PAUSE_TIMEOUT;
 use crate::hypervisor::qmp::Monitor;
 use crate::run_dir::{self, InstalledVm, RunDir};
+
+/// Timeout for another launcher's connection to end. It outlasts one whose requests are all as slow as they may be.
+const LOCK_TIMEOUT: Duration = PAUSE_TIMEOUT.saturating_mul(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Connection {
     channel: Channel,
@@ -39,8 +45,7 @@ impl Connection {
         let Some(installed) = installed.filter(|_| !processes_of(id).is_empty()) else {
             return Err(io::Error::other("the VM is not running"));
         };
-        let lock = File::create(run_dir.vm_control_lock(id))?;
-        lock.lock()?;
+        let lock = lock_within(&run_dir.vm_control_lock(id), LOCK_TIMEOUT)?;
         let user = AccountIds::lookup(&installed.account, Some(KVM_GROUP)).map_err(io::Error::other)?;
         let channel = user.run_as(|| Channel::open(&installed)).map_err(io::Error::other)??;
         Ok(Self { channel, user, _lock: lock })
@@ -73,9 +78,38 @@ impl Hypervisor for Connection {
     }
 }
 
+fn lock_within(path: &Path, timeout: Duration) -> io::Result<File> {
+    let file = File::create(path)?;
+    let deadline = Instant::now() + timeout;
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(LOCK_POLL_INTERVAL),
+            Err(TryLockError::WouldBlock) => {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "another pause or resume of the VM hangs"));
+            }
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+    }
+}
+
 /// Sends a signal to each process, ignoring those that have already exited.
 fn signal(processes: &[Pid], signal: Signal) -> io::Result<()> {
     let sent = processes.iter().map(|process| kill_process(*process, signal));
     let errors: Vec<_> = sent.filter_map(Result::err).filter(|error| *error != Errno::SRCH).collect();
     errors.first().map_or(Ok(()), |error| Err((*error).into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_for_another_launcher_times_out() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let other = lock_within(file.path(), Duration::ZERO).unwrap();
+        assert_eq!(lock_within(file.path(), LOCK_POLL_INTERVAL).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        other.unlock().unwrap();
+        lock_within(file.path(), Duration::ZERO).unwrap();
+    }
 }

@@ -5,8 +5,13 @@
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use super::AdoptError;
+use crate::process::output_within;
+
+/// Timeout for the state of a unit. A stop or start has the unit's own timeout.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Stops the unit `$1` and prints the result. If its input ends without a line, it starts the unit if `$2` is `true`.
 const SUPERVISOR: &str = r#"trap '' HUP INT TERM PIPE
@@ -75,8 +80,10 @@ impl Drop for StoppedUnit {
 
 /// Returns whether a unit is running, starting or about to be restarted.
 fn is_active(unit: &str) -> Result<bool, AdoptError> {
-    let output = Command::new("systemctl").args(["is-active", unit]).process_group(0).output();
-    let output = output.map_err(AdoptError::Systemctl)?;
+    let mut command = Command::new("systemctl");
+    command.args(["is-active", unit]).process_group(0);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let output = output_within(&mut command, QUERY_TIMEOUT).map_err(AdoptError::Systemctl)?;
     match output.stdout.trim_ascii() {
         b"" => Err(AdoptError::Systemctl(io::Error::other(String::from_utf8_lossy(output.stderr.trim_ascii())))),
         state => Ok(output.status.success() || state == b"activating"),
