@@ -15,7 +15,7 @@
 //! device, and a stop runs `gate remove-devices` in a unit of its own unless the cleanup has completed.
 //!
 //! `gate taps` and `gate consoles` are long-running services shared by all VMs: see [`bridge`] and [`service`].
-//! `gate disk-watch` runs on demand: see [`disk_watch`].
+//! `gate disk-watch` runs on demand: see [`guest_monitor`].
 //!
 //! The launcher runs as root and independently of the agent, so it uses only files, system calls and standard programs:
 //! no D-Bus and no async. Starting a VM is also single-threaded, because it changes the process's user.
@@ -62,12 +62,12 @@ use crate::net;
 use crate::net::tap::Taps;
 use crate::relay::{self, RelayError};
 use crate::requirements::access;
-use crate::run_dir::{self, FileError, InstalledVm, RunDir};
+use crate::run_dir::{self, FileError, InstalledVm, Lifetime, RunDir};
 use crate::runner::Runner;
 use crate::runner::script::boot_files::BootFiles;
 use crate::runner::script::qemu::StartMode;
 use crate::volumes::{VolumeDir, label, resize};
-use crate::{account, disk_watch, process, shell};
+use crate::{account, guest_monitor, process, shell};
 
 /// Arguments of the launcher (`blixard gate`), which only systemd units run.
 #[derive(Debug, clap::Args)]
@@ -117,8 +117,9 @@ pub enum LauncherCommand {
     Taps(net::service::Options),
     /// Run the console service, which serves the serial consoles of all VMs
     Consoles,
-    /// Run the disk watch service, which detects full and failed disks, and resumes the guests that wait for them
-    DiskWatch,
+    /// Run the guest monitor, which looks after the disks, disk limits and devices of QEMU guests
+    #[command(name = "disk-watch")]
+    GuestMonitor,
     /// Run the monitor of a shared mount, which reports it as usable and syncs the writes of stopped VMs
     Mount {
         #[arg(long)]
@@ -146,6 +147,22 @@ pub enum LauncherCommand {
     CleanTask { name: String },
     /// Write the output of one task to its recording
     TaskOutput,
+}
+
+impl LauncherCommand {
+    /// Returns what the process calls itself in its log messages.
+    const fn process_name(&self) -> &'static str {
+        match self {
+            Self::Taps(_) => "network",
+            Self::Consoles => "consoles",
+            Self::GuestMonitor => "guest monitor",
+            Self::Mount { .. } => "mount monitor",
+            Self::Access => "access check",
+            Self::Directories { .. } => "shares",
+            Self::TaskOutput => "task output",
+            _ => "launcher",
+        }
+    }
 }
 
 /// Returns the systemd unit template for VMs with this failover mode.
@@ -185,7 +202,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         }
         LauncherCommand::Clean { name } => parse_instance(name).and_then(|id| clean_vm(&run_dir, &id)),
         LauncherCommand::RemoveDevices { name } => parse_instance(name).and_then(|id| {
-            let installed = run_dir::read::<InstalledVm>(&run_dir.vm(&id)).map_err(file_error(&id))?;
+            let installed = run_dir.vm(&id).read().map_err(file_error(&id))?;
             installed.map_or(Ok(()), |installed| remove_devices(&run_dir, &installed))
         }),
         LauncherCommand::ForwardReady { wait_seconds } => {
@@ -203,7 +220,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::EndHold { name } => parse_instance(name).map(|id| holds::backup::end(&run_dir, &id)),
         LauncherCommand::Taps(options) => net::service::run(&run_dir, options).map_err(LauncherError::NetworkService),
         LauncherCommand::Consoles => service::run(&run_dir).map_err(LauncherError::Consoles),
-        LauncherCommand::DiskWatch => disk_watch::run(&run_dir).map_err(LauncherError::DiskWatch),
+        LauncherCommand::GuestMonitor => guest_monitor::run(&run_dir).map_err(LauncherError::GuestMonitor),
         LauncherCommand::Mount { user, group, once, mount_point } => {
             let account = run_dir::Account { user: user.clone(), group: group.clone() };
             crate::shared_storage::monitor::run(&run_dir, mount_point, &account, *once).map_err(LauncherError::Mount)
@@ -220,7 +237,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         }
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
-    eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+    eprintln!("blixard {}: {}", args.command.process_name(), blixard_sys::error_chain(&error));
     ExitCode::from(match error {
         // The agent sees that the unit has stopped, reports it, and starts it once the volumes are present.
         LauncherError::Refused(_) | LauncherError::Volumes(_) => exit::REFUSED,
@@ -253,39 +270,29 @@ fn file_error(name: &impl ToString) -> impl Fn(FileError) -> LauncherError {
 }
 
 fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(), LauncherError> {
-    let path = run_dir.vm(id);
-    let installed = run_dir::read::<InstalledVm>(&path).map_err(file_error(&id))?;
-    let Some(installed) = installed else { return Err(RefusedStart::NotPlaced { name: id.to_string(), path }.into()) };
+    let file = run_dir.vm(id);
+    let installed = file.read().map_err(file_error(&id))?;
+    let Some(installed) = installed else {
+        return Err(RefusedStart::NotPlaced { name: id.to_string(), path: file.into_path() }.into());
+    };
     let unit = &installed.unit;
     if unit.failover != failover {
         return Err(RefusedStart::WrongUnit { name: id.to_string(), failover: unit.failover }.into());
     }
     let incoming = migration::admit(run_dir, unit)?;
-    let last = run_dir::read::<ExitRecord>(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
+    let last = run_dir.vm_exit(id).read().map_err(file_error(&id))?;
     if let Some(last) = last.filter(|last| exit::is_finished(Some(last), unit.generation, unit.restart)) {
         // Report readiness first: an exit that the restart policy accepts is not a failure, so the unit must become
         // inactive, not failed.
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         return Err(RefusedStart::Finished { name: id.to_string(), last, policy: unit.restart }.into());
     }
-    let restart_backoff = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;
+    let restart_backoff = run_dir.vm_backoff(id).read().map_err(file_error(&id))?;
     if let Some(state) = restart_backoff.filter(|state| !state.remaining(backoff::now()).is_zero()) {
         let seconds = state.remaining(backoff::now()).as_secs();
         return Err(RefusedStart::BackingOff { name: id.to_string(), ends: state.in_a_row, seconds }.into());
     }
-    for pause_file in [
-        RunDir::vm_paused,
-        RunDir::vm_backup_hold,
-        RunDir::vm_awaits_mirror,
-        RunDir::vm_disk_full,
-        RunDir::vm_disk_error,
-        RunDir::vm_disk_io,
-        RunDir::vm_image_faults,
-        RunDir::vm_clock_behind,
-        RunDir::vm_thaw,
-    ] {
-        run_dir::remove(&pause_file(run_dir, id)).map_err(file_error(&id))?;
-    }
+    run_dir.expire(id, Lifetime::Hypervisor).map_err(file_error(&id))?;
     if last.is_some_and(|last| last.exit == Exit::NotStarted) {
         // Otherwise the runner's next exit could be mistaken for a launcher failure.
         run_dir::remove(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
@@ -368,14 +375,10 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     // The guest may be paused before its first check. One that arrives brings its own record, or is from a
     // released agent.
     let phase = if incoming.is_some() { InstancePhase::Running } else { InstancePhase::Starting };
-    run_dir::write(&run_dir.vm_readiness(&installed.unit.instance), &phase).map_err(file_error(&name()))?;
+    run_dir.vm_readiness(&installed.unit.instance).write(&phase).map_err(file_error(&name()))?;
     let reception = incoming.map(|incoming| Reception::open(incoming, &installed.unit.instance, &volumes, &ids));
     let reception = reception.transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
-    for previous_run_file in
-        [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses, RunDir::vm_cleaned]
-    {
-        run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
-    }
+    run_dir.expire(&installed.unit.instance, Lifetime::Boot).map_err(file_error(&name()))?;
     let program = runner.run_program();
     // Check the runner before creating any device, and while a failure can still be recorded.
     let login = login::generate_key(run_dir, &installed.unit.instance, runner);
@@ -386,11 +389,11 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     }
     create_taps(run_dir, installed, &ids)?;
     devices::set_up(run_dir, installed, &ids).map_err(|source| LauncherError::Devices { name: name(), source })?;
-    if let Err(error) = disk_watch::request(run_dir, &installed.unit) {
-        eprintln!("blixard gate: {} will not resume automatically after a full disk: {error}", name());
+    if let Err(error) = guest_monitor::request(run_dir, &installed.unit) {
+        eprintln!("blixard launcher: {} will not resume automatically after a full disk: {error}", name());
     }
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
-    let successor = run_dir::read(&run_dir.vm_successor(&installed.unit.instance)).map_err(file_error(&name()))?;
+    let successor = run_dir.vm_successor(&installed.unit.instance).read().map_err(file_error(&name()))?;
     storage
         .iter()
         .try_for_each(|storage| shared_storage::admit(run_dir, &installed.unit, storage, &ids, reception.is_some()))?;
@@ -408,7 +411,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         .map_err(file_error(&name()))?;
     // The guest can run without a login key.
     if let Err(error) = login::install(&installed.work_dir, login) {
-        eprintln!("blixard gate: cannot install the `blixard ssh` key for {}: {error}", name());
+        eprintln!("blixard launcher: cannot install the `blixard ssh` key for {}: {error}", name());
     }
     if let Some(storage) = storage {
         let prepared = storage.prepare(&installed.unit.instance, &installed.work_dir);
@@ -417,10 +420,10 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     let sizes = runner.declared_volumes().filter(|_| reception.is_none()).unwrap_or_default();
     // The guest can run with a smaller image, which the agent reports.
     for error in resize::resize(&installed.work_dir, &sizes, &noted_images) {
-        eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+        eprintln!("blixard launcher: {}", blixard_sys::error_chain(&error));
     }
     for error in reception.is_none().then(|| label::label_images(&installed.work_dir, runner)).into_iter().flatten() {
-        eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+        eprintln!("blixard launcher: {}", blixard_sys::error_chain(&error));
     }
     Ok(reception.map_or(Start::Boot(mode), Start::Reception))
 }
@@ -440,7 +443,7 @@ fn create_taps(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) ->
 fn check_shares(installed: &InstalledVm, runner: &Runner) -> Result<(), LauncherError> {
     for denied in directory_shares::check_access(runner).map_err(LauncherError::Directories)? {
         eprintln!(
-            "blixard gate: the guest cannot read the shared file {}, because the VM user cannot",
+            "blixard launcher: the guest cannot read the shared file {}, because the VM user cannot",
             shell::word(denied)
         );
     }
@@ -451,8 +454,8 @@ fn check_shares(installed: &InstalledVm, runner: &Runner) -> Result<(), Launcher
 /// Records what a migration needs to know about this start.
 fn record_boot(run_dir: &RunDir, instance: &InstanceId, runner: &StorePath) -> Result<(), FileError> {
     let files = BootFiles::named_in(&Runner::of(runner));
-    run_dir::write(&run_dir.vm_boot_files(instance), &files)?;
-    run_dir::write(&run_dir.vm_booted(instance), runner)
+    run_dir.vm_boot_files(instance).write(&files)?;
+    run_dir.vm_booted(instance).write(runner)
 }
 
 /// Execs the runner. Returns only on failure.
@@ -497,11 +500,11 @@ fn remove_devices(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), Launc
         });
     let devices = devices::tear_down(run_dir, installed);
     taps.and(devices.map_err(|source| LauncherError::Devices { name: id.to_string(), source }))?;
-    run_dir::write(&run_dir.vm_cleaned(id), &()).map_err(file_error(&id))
+    run_dir.vm_cleaned(id).write(&()).map_err(file_error(&id))
 }
 
 fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
-    let Some(installed) = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))? else {
+    let Some(installed) = run_dir.vm(id).read().map_err(file_error(&id))? else {
         return Ok(());
     };
     let taps = remove_devices(run_dir, &installed);
@@ -514,7 +517,7 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
         }
         return taps;
     }
-    let state = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;
+    let state = run_dir.vm_backoff(id).read().map_err(file_error(&id))?;
     let now = backoff::now();
     let is_refusal = exit == Exit::Exited(exit::REFUSED.into());
     if is_refusal && state.is_some_and(|state| !state.remaining(now).is_zero()) {
@@ -523,7 +526,7 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
     }
     // A refused start, for example before the fence is armed, does not count as an exit.
     let counted = (!is_refusal).then(|| RestartBackoff::after_exit(state, now, exit.is_success()));
-    let backoff_written = counted.map_or(Ok(()), |state| run_dir::write(&run_dir.vm_backoff(id), &state));
+    let backoff_written = counted.map_or(Ok(()), |state| run_dir.vm_backoff(id).write(&state));
     let recorded = record_exit(&run_dir.vm_exit(id), unit.generation, unit.restart, exit);
     backoff_written.and(recorded).map_err(file_error(&id)).and(taps)
 }
@@ -579,7 +582,7 @@ pub mod tests {
         let unit = VmUnit { generation: Generation(3), failover, ..unit("web-0") };
         let account = run_dir::Account { user: "nobody".into(), group: "nogroup".into() };
         let installed = InstalledVm { unit, account, bridge: None, work_dir: dir.join("web-0") };
-        run_dir::write(&run_dir.vm(&installed.unit.instance), &installed).unwrap();
+        run_dir.vm(&installed.unit.instance).write(&installed).unwrap();
         run_dir
     }
 

@@ -1,6 +1,6 @@
 //! What the agent, the launcher and the relay share about live migrations: files in the run directory.
 //!
-//! [`blixard_core::migration`] has the protocol. A [`Hold`] enforces it on this host:
+//! [`blixard_core::migration`] has the protocol. A [`MigrationHold`] enforces it on this host:
 //!
 //! | hold | written by | removed by |
 //! | --- | --- | --- |
@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use blixard_core::migration::Report;
 use blixard_core::types::{Attempt, InstanceId};
@@ -20,22 +20,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
 
-const HOLD_SUFFIX: &str = ".hold";
-
 /// Why an instance's hypervisor must stay paused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Hold {
+pub enum MigrationHold {
     /// The target may have the complete guest.
     Sent(Attempt),
     /// The source may still be running the guest.
     Incoming(Incoming),
 }
 
-impl Hold {
+impl MigrationHold {
     /// # Errors
     /// The file is unreadable. The caller must then assume a hold.
     pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Result<Option<Self>, FileError> {
-        run_dir::read(&run_dir.vm_hold(instance))
+        run_dir.vm_hold(instance).read()
     }
 
     pub const fn attempt(&self) -> Attempt {
@@ -47,12 +45,14 @@ impl Hold {
 
 /// Returns the migration for which an instance is on hold. An unreadable hold belongs to none that is in progress.
 pub fn held_for(run_dir: &RunDir, instance: &InstanceId) -> Option<Attempt> {
-    Hold::read(run_dir, instance).map_or(Some(Attempt::default()), |hold| hold.as_ref().map(Hold::attempt))
+    MigrationHold::read(run_dir, instance)
+        .map_or(Some(Attempt::default()), |hold| hold.as_ref().map(MigrationHold::attempt))
 }
 
 /// Returns [`held_for`] of all instances that are on hold.
 pub fn holds(run_dir: &RunDir) -> BTreeMap<InstanceId, Attempt> {
-    instances(&run_dir.vms(), HOLD_SUFFIX).filter_map(|id| Some((id.clone(), held_for(run_dir, &id)?))).collect()
+    let held = run_dir.instances_with(RunDir::vm_hold);
+    held.into_iter().filter_map(|id| Some((id.clone(), held_for(run_dir, &id)?))).collect()
 }
 
 /// What the relay is doing for one migration. The relay outlives upgrades, so new fields need defaults.
@@ -81,20 +81,11 @@ pub struct Progress {
 /// Returns the status of each migration that the relay works on.
 pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, Status> {
     let read = |id: InstanceId| run_dir::read(&run_dir.migration_status(&id)).ok().flatten().map(|status| (id, status));
-    instances(&run_dir.migration_statuses(), ".json").filter_map(read).collect()
-}
-
-fn instances(directory: &Path, suffix: &'static str) -> impl Iterator<Item = InstanceId> + use<> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(move |entry| entry.file_name().to_str()?.strip_suffix(suffix)?.parse().ok())
+    let entries = fs::read_dir(run_dir.migration_statuses()).into_iter().flatten().flatten();
+    entries.filter_map(|entry| run_dir::owner(entry.file_name().to_str()?)).filter_map(read).collect()
 }
 
 impl RunDir {
-    /// Holds a [`Hold`].
-    pub fn vm_hold(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}{HOLD_SUFFIX}"))
-    }
-
     fn migration_statuses(&self) -> PathBuf {
         self.relay().join("migrations")
     }

@@ -14,10 +14,9 @@ use blixard_core::limits;
 use blixard_core::untrusted::abbreviate;
 use data_encoding::BASE64;
 use ring::rand::{SystemRandom, generate};
-use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::files::pinned::Pinned;
 use crate::runner::GUEST_AGENT_SOCKET;
@@ -35,6 +34,16 @@ const MAX_REASON_BYTES: usize = 200;
 pub const FREEZE_MARKER: &str = ".freezing";
 /// A killed job leaves the marker behind, so it expires.
 const FREEZE_MARKER_TTL: Duration = Duration::from_secs(300);
+
+/// Whether a guest's file systems have been thawed after a freeze.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub enum Thaw {
+    /// A poll has found the guest thawed after the freeze at this time. Only a job can remove the marker of a freeze.
+    Confirmed(Option<SystemTime>),
+    Failed {
+        message: String,
+    },
+}
 
 /// Returns whether a freeze may be occupying the guest agent of the VM in `directory`.
 pub fn is_freezing(directory: &Path) -> bool {
@@ -98,12 +107,8 @@ impl GuestAgent {
     /// # Errors
     /// The guest runs no agent, is paused, or does not thaw.
     pub fn connect(directory: &Path, timeout: Duration) -> Result<Self, GuestAgentError> {
-        let path = Pinned::socket(directory, Path::new(GUEST_AGENT_SOCKET))?;
-        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        // This also limits the wait for a place in QEMU's backlog.
-        socket.set_write_timeout(Some(timeout))?;
-        socket.connect(&SockAddr::unix(path.path())?)?;
-        let mut agent = Self { stream: BufReader::new(socket.into()), timeout };
+        let stream = Pinned::socket(directory, Path::new(GUEST_AGENT_SOCKET))?.connect(timeout)?;
+        let mut agent = Self { stream: BufReader::new(stream), timeout };
         agent.synchronise()?;
         match agent.execute::<String>("guest-fsfreeze-status", &json!({})) {
             Ok(status) if status == "frozen" => agent.thaw().map_err(|error| GuestAgentError::Frozen(error.into()))?,

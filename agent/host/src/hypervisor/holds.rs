@@ -103,11 +103,11 @@ impl<'a> Holds<'a> {
     /// Released relays and launchers use the same files.
     fn file(self, hold: Hold) -> Option<PathBuf> {
         match hold {
-            Hold::Operator => Some(self.run_dir.vm_paused(self.instance)),
-            Hold::Backup => Some(self.run_dir.vm_backup_hold(self.instance)),
+            Hold::Operator => Some(self.run_dir.vm_paused(self.instance).into_path()),
+            Hold::Backup => Some(self.run_dir.vm_backup_hold(self.instance).into_path()),
             Hold::Disk => None,
-            Hold::Mirror => Some(self.run_dir.vm_awaits_mirror(self.instance)),
-            Hold::Migration => Some(self.run_dir.vm_hold(self.instance)),
+            Hold::Mirror => Some(self.run_dir.vm_awaits_mirror(self.instance).into_path()),
+            Hold::Migration => Some(self.run_dir.vm_hold(self.instance).into_path()),
         }
     }
 
@@ -143,7 +143,8 @@ impl<'a> Holds<'a> {
         self.file(hold).map(File::create).transpose()?;
         hypervisor.send(Request::Pause).inspect_err(|error| {
             // A pause that has timed out may yet take effect. The unit of a backup follows it with a resume.
-            let is_pending = hold == Hold::Operator && error.kind() == io::ErrorKind::WouldBlock;
+            let has_timed_out = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
+            let is_pending = hold == Hold::Operator && has_timed_out;
             if is_new && !is_pending {
                 _ = self.remove(hold);
             }

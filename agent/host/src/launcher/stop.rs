@@ -11,7 +11,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{ExitCause, InstanceId};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
     waitpgid,
@@ -23,6 +22,7 @@ use crate::account::{self, AccountIds};
 use crate::hypervisor::ControlSocket;
 use crate::hypervisor::guest_agent::GuestAgent;
 use crate::hypervisor::holds::{Connection, Holds};
+use crate::process::wait;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -47,7 +47,7 @@ pub fn main_process() -> Option<Pid> {
 ///
 /// Returns immediately if no shutdown request can be sent; systemd then kills the hypervisor.
 pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(), LauncherError> {
-    let installed = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))?;
+    let installed = run_dir.vm(id).read().map_err(file_error(&id))?;
     let Some(pid) = main else { return Ok(()) };
     let Some(installed) = installed else { return Ok(()) };
     let main = match pidfd_open(pid, PidfdFlags::empty()) {
@@ -64,19 +64,19 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
     let _ = sd_notify::notify(&[NotifyState::Custom(&extension)]);
     // A full run directory must not prevent a clean shutdown.
     let record = StopRecord::create(&run_dir.vm_run(id).stop());
-    let record = record.inspect_err(|error| eprintln!("blixard gate: {}", blixard_sys::error_chain(error))).ok();
+    let record = record.inspect_err(|error| eprintln!("blixard launcher: {}", blixard_sys::error_chain(error))).ok();
     let deadline = Instant::now() + timeout;
     let resumed =
         Connection::open(run_dir, id).and_then(|mut guest| Holds::of(run_dir, id).override_for_stop(&mut guest));
     if let Err(error) = resumed {
-        eprintln!("blixard gate: cannot ensure that {id} is resumed before shutdown: {error}");
+        eprintln!("blixard launcher: cannot ensure that {id} is resumed before shutdown: {error}");
     }
     let outcome = shut_down(&installed, pid, &main, deadline);
     let cause = *outcome.as_ref().unwrap_or(&ExitCause::NoShutdownRequest);
     if cause != ExitCause::Shutdown {
-        eprintln!("blixard gate: {id}: {cause}");
+        eprintln!("blixard launcher: {id}: {cause}");
         if let Some(Err(error)) = record.map(|record| record.set(cause)) {
-            eprintln!("blixard gate: cannot record why {id} stopped: {error}");
+            eprintln!("blixard launcher: cannot record why {id} stopped: {error}");
         }
     }
     if cause == ExitCause::StopTimeout {
@@ -215,7 +215,7 @@ fn run_script(mut script: Child, main: &OwnedFd, until: Instant) -> io::Result<b
     if has_exited && !is_gone {
         let status = script.wait()?;
         if !status.success() {
-            eprintln!("blixard gate: microvm-shutdown failed: {status}");
+            eprintln!("blixard launcher: microvm-shutdown failed: {status}");
         }
         return Ok(status.success());
     }
@@ -239,20 +239,6 @@ fn kill(main: &OwnedFd) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Waits until a process exits or `until` passes. Returns which processes have exited.
-fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result<[bool; N]> {
-    let mut fds = processes.map(|fd| PollFd::new(fd, PollFlags::IN));
-    loop {
-        let remaining =
-            Timespec::try_from(until.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
-        match poll(&mut fds, Some(&remaining)) {
-            Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-            Ok(_) => return Ok(fds.map(|fd| fd.revents().contains(PollFlags::IN))),
-        }
-    }
 }
 
 #[cfg(test)]

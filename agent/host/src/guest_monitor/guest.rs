@@ -68,12 +68,13 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
                 };
                 guest.poll_while(main);
             }
-            Err(error) => eprintln!("blixard gate: cannot watch the disks of {id}: {}", error_chain(&error)),
+            Err(error) => eprintln!("blixard guest monitor: cannot watch the disks of {id}: {}", error_chain(&error)),
         }
     }
     let _ = fs::remove_file(run_dir.vm_disk_io(id));
     let _ = fs::remove_file(run_dir.vm_image_faults(id));
-    let removed = [run_dir.vm_disk_full(id), run_dir.vm_disk_error(id)].map(|record| fs::remove_file(record).is_ok());
+    let removed =
+        [fs::remove_file(run_dir.vm_disk_full(id)).is_ok(), fs::remove_file(run_dir.vm_disk_error(id)).is_ok()];
     if removed.contains(&true) {
         notify_agent();
     }
@@ -150,7 +151,7 @@ impl Guest<'_> {
         let mut monitor = self.connect()?;
         let id = &self.installed.unit.instance;
         if Holds::of(self.run_dir, id).wake_unless_held(&mut monitor)? {
-            eprintln!("blixard gate: {id} had suspended itself, and was woken; disable sleep in the guest");
+            eprintln!("blixard guest monitor: {id} had suspended itself, and was woken; disable sleep in the guest");
         }
         let stalled = qemu::stalled_images(&mut monitor).map_err(io::Error::other)?;
         // A change of the limits waits for the requests in flight.
@@ -200,7 +201,7 @@ impl Guest<'_> {
 
     /// Applies the installed limits if they have changed. A failure is retried at the next poll.
     fn apply_limits(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
-        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.installed.unit.instance)).ok().flatten();
+        let installed = self.run_dir.vm(&self.installed.unit.instance).read().ok().flatten();
         let limits = installed.map(|installed| installed.unit.disk_limits);
         let Some(limits) = limits.filter(|limits| self.limits != Some(*limits)) else { return Ok(()) };
         self.limits = None;
@@ -219,8 +220,8 @@ impl Guest<'_> {
 
     fn record_io(&self, counters: DiskIo) {
         let record = IoRecord { at_ns: boot_time::now().0, counters, limit_error: self.limit_error.clone() };
-        if let Err(error) = run_dir::write(&self.run_dir.vm_disk_io(&self.installed.unit.instance), &record) {
-            eprintln!("blixard gate: {}", error_chain(&error));
+        if let Err(error) = self.run_dir.vm_disk_io(&self.installed.unit.instance).write(&record) {
+            eprintln!("blixard guest monitor: {}", error_chain(&error));
         }
     }
 
@@ -248,19 +249,21 @@ fn record(run_dir: &RunDir, id: &InstanceId, faults: &GuestFaults) {
     }
     match faults {
         GuestFaults { full: Some(full), .. } => {
-            eprintln!("blixard gate: {id} is paused: no space left for {}", full.image);
+            eprintln!("blixard guest monitor: {id} is paused: no space left for {}", full.image);
         }
-        GuestFaults { error: Some(error), .. } => eprintln!("blixard gate: {id} has IO errors on {}", error.image),
-        _ => eprintln!("blixard gate: {id} no longer waits for its disk"),
+        GuestFaults { error: Some(error), .. } => {
+            eprintln!("blixard guest monitor: {id} has IO errors on {}", error.image)
+        }
+        _ => eprintln!("blixard guest monitor: {id} no longer waits for its disk"),
     }
     let has_resumed = before.pause().is_some() && faults.pause().is_none();
     let results = [
-        if has_resumed { run_dir::write(&run_dir.vm_clock_behind(id), &()) } else { Ok(()) },
+        if has_resumed { run_dir.vm_clock_behind(id).write(&()) } else { Ok(()) },
         store(&run_dir.vm_disk_error(id), faults.error.as_ref()),
         store(&run_dir.vm_disk_full(id), faults.full.as_ref()),
     ];
     for error in results.into_iter().filter_map(Result::err) {
-        eprintln!("blixard gate: {}", error_chain(&error));
+        eprintln!("blixard guest monitor: {}", error_chain(&error));
     }
     notify_agent();
 }
