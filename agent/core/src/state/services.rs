@@ -178,7 +178,7 @@ impl State {
         let forwarding = self.nodes.iter().filter(|(id, node)| self.is_alive(**id) || node.lease.arming().is_some());
         forwarding
             .map(|(id, _)| *id)
-            .filter(|id| self.service_report(*id).is_some_and(|report| !report.departed.contains(departure)))
+            .filter(move |id| self.service_report(*id).is_some_and(|report| !report.departed.contains(departure)))
     }
 
     pub fn stop_delays(&self, node: NodeId) -> BTreeMap<InstanceId, StopDelay> {

@@ -45,7 +45,7 @@ pub async fn monitor(
     problems: watch::Sender<Vec<Problem>>,
 ) {
     let mut carriers = BTreeMap::<String, Carrier>::new();
-    let mut macvtap_links = BTreeMap::new();
+    let mut macvtap_links = BTreeMap::<StorePath, Vec<String>>::new();
     while let Ok(Uses { bridges, links, runners }) = handle.read(|state, _| Uses::of(state, handle.node())) {
         macvtap_links.retain(|runner, _| runners.contains(runner));
         for runner in runners {
