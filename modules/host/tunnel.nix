@@ -22,7 +22,7 @@ let
     7426
     7427
   ];
-  # Port 53 is redirected to the other one, except by a package of 0.3.0; see agent/host/src/net/private/dns.rs.
+  # Port 53 is redirected to the other one, except by a package of 0.3.0; see agent/host/src/net/plan/private/dns.rs.
   dnsPorts = [
     53
     7428

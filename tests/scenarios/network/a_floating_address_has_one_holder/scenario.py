@@ -15,6 +15,7 @@ FIREWALL = """nft 'table inet strict {
 }'"""
 # A refused check must not wait for its timeout.
 READY = {"ready": "tcp://:80", "checks": {"ready": {"intervalSeconds": 1, "timeoutSeconds": 600}}}
+HUNG_START = r"[Service]\nExecStartPre=/bin/sleep infinity\n"
 SOURCE_PORT = 20000  # of clients that always use the same
 
 time_limit(240)
@@ -98,7 +99,17 @@ with subtest("ports of a VM on the LAN and of a private one are published, and n
     wait_for_result("ConnectionRefusedError", FLOATING, 7420)
     wait_for_message("another program listens on port 7420/tcp")
 
-with subtest("a UDP flow follows a change of its port, which restarts no VM"):
+with subtest("a replica reaches its own port beside br_netfilter"):
+    alpha.succeed("ip link set bx-back type bridge nf_call_iptables 1")
+    wait_in_guest(api, "TCP:192.168.1.1:8080,connect-timeout=1", "api 10.80.0.25")
+
+with subtest("a UDP flow follows a change of its port, which restarts no VM and needs no DNS"):
+    assert gamma.succeed("systemctl show --property WatchdogUSec --value blixard-taps").strip() == "1min"
+    moves = len(holders.changes)
+    for host in (beta, gamma):
+        host.succeed("systemctl kill --signal=STOP systemd-resolved", "mkdir /run/systemd/system/blixard-dns.service.d",
+                     f"printf '{HUNG_START}' > /run/systemd/system/blixard-dns.service.d/hung.conf",
+                     "systemctl daemon-reload", "systemctl stop blixard-dns")
     flow = socket.socket(type=socket.SOCK_DGRAM)
     flow.settimeout(1)
     flow.connect(("192.168.1.3", 8080))
@@ -128,6 +139,14 @@ with subtest("a guest keeps its address over TCP, other networks stay out, and d
 with subtest("status reports connections that a host's firewall drops"):
     wait_for_message(f"gamma cannot forward all connections of the service api: the ready replica at {api.ip}:81")
     assert str(status(alpha)["problems"]).count("does not respond") == 1
+
+with subtest("a DNS server that does not start is a problem, but has moved no address"):
+    for host in (beta, gamma):
+        wait_for_message(f"DHCP server of the private network back does not work on {host.name}")
+    assert len(holders.changes) == moves, holders.changes
+    for host in (beta, gamma):
+        host.succeed("systemctl kill --signal=CONT systemd-resolved", "rm -r /run/systemd/system/blixard-dns.service.d",
+                     "systemctl daemon-reload")
 
 with subtest("a service without a ready replica refuses its clients, and is a problem"):
     api.succeed(f"nft 'table deaf {{ chain in {{ type filter hook input priority 0; tcp sport {SOURCE_PORT} drop; }}; }}'")

@@ -66,6 +66,20 @@ with subtest("connections to services survive the migration of their client and 
     migrate(alpha, "cache-0", next(host for host in hosts if not is_active(host, "cache-0")))
     wait_for_echoes()
 
+with subtest("a host skips a replica that refuses its probes, until that accepts one"):
+    ip = wait_for_state(alpha, "web-1", "running")["addresses"][0]
+    entry = next(host for host in (beta, gamma) if not is_active(host, "web-1"))
+
+    def responses():
+        return str([request(f"192.168.1.{hosts.index(entry) + 1}", 8080) for _ in range(2)])
+
+    entry.succeed("nft 'table ip closed { chain out { type filter hook output priority 0;"
+                  f" ip daddr {ip} tcp dport 80 reject with tcp reset; }}; }}'")
+    assert f"{ip}:80" in wait_for_problem(alpha, "service-degraded")["message"]
+    assert "web-1" not in responses()
+    entry.succeed("nft delete table ip closed")
+    wait_for("web-1 to return", responses, lambda two: "web-1" in two)
+
 with subtest("a replica leaves before it stops, and completes its open requests"):
     open_requests = [socket.create_connection(("192.168.1.1", 8080), MAX_WAIT) for _ in range(2)]
     alpha.succeed("blixard vm restart web-1 --no-wait")
