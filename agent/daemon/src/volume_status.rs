@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_core::types::{InstanceId, NodeName};
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::run_dir::{self, FileError, RunDir};
+use blixard_host::run_dir::{FileError, RunDir};
 use blixard_host::systemd::{Units, UnitsError};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
@@ -169,8 +169,8 @@ fn report(host: &str, run_dir: &RunDir, jobs: &[ObservedJob], findings: &Finding
 
 fn booted_runners(run_dir: &RunDir, instances: &[InstanceId]) -> Vec<proto::BootedRunner> {
     let read = |id: &InstanceId| {
-        let runner = run_dir::read(&run_dir.vm_booted(id)).ok()??;
-        Some(proto::BootedRunner { instance: id.to_string(), runner })
+        let runner = run_dir.vm_booted(id).read().ok()??;
+        Some(proto::BootedRunner { instance: id.to_string(), runner: runner.as_str().to_owned() })
     };
     instances.iter().filter_map(read).take(MAX_ENTRIES).collect()
 }

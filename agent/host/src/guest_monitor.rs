@@ -20,7 +20,6 @@ pub(crate) mod qemu;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -37,7 +36,7 @@ use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 
 use crate::hypervisor::holds::{Hold, Holds};
-use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::run_dir::RunDir;
 use crate::runner::Runner;
 
 /// Interval between checks for finished threads.
@@ -76,8 +75,8 @@ pub struct GuestFaults {
 impl GuestFaults {
     pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Self {
         Self {
-            full: run_dir::read(&run_dir.vm_disk_full(instance)).ok().flatten(),
-            error: run_dir::read(&run_dir.vm_disk_error(instance)).ok().flatten(),
+            full: run_dir.vm_disk_full(instance).read().ok().flatten(),
+            error: run_dir.vm_disk_error(instance).read().ok().flatten(),
         }
     }
 
@@ -91,19 +90,21 @@ impl GuestFaults {
 /// Returns the guests whose disks have returned IO errors.
 pub fn errors(run_dir: &RunDir) -> BTreeMap<InstanceId, DiskError> {
     let error = |instance: InstanceId| GuestFaults::read(run_dir, &instance).error.map(|error| (instance, error));
-    instances(run_dir, ".disk-error").filter_map(error).collect()
+    run_dir.instances_with(RunDir::vm_disk_error).into_iter().filter_map(error).collect()
 }
 
 /// Returns the guests whose disk limits QEMU has refused, with the cause.
 pub fn limit_errors(run_dir: &RunDir) -> BTreeMap<InstanceId, String> {
     let error = |instance: InstanceId| Some((instance.clone(), IoRecord::read(run_dir, &instance)?.limit_error?));
-    instances(run_dir, ".disk-io").filter_map(error).collect()
+    run_dir.instances_with(RunDir::vm_disk_io).into_iter().filter_map(error).collect()
 }
 
 /// Returns the guests that wait for space, except those that would stay paused anyway.
 pub fn waiting(run_dir: &RunDir) -> BTreeMap<InstanceId, DiskFull> {
-    let recorded =
-        instances(run_dir, ".disk-full").filter(|instance| !Holds::of(run_dir, instance).has(Hold::Operator));
+    let recorded = run_dir
+        .instances_with(RunDir::vm_disk_full)
+        .into_iter()
+        .filter(|instance| !Holds::of(run_dir, instance).has(Hold::Operator));
     recorded.filter_map(|instance| GuestFaults::read(run_dir, &instance).full.map(|full| (instance, full))).collect()
 }
 
@@ -134,12 +135,6 @@ fn is_qemu(vm: &VmUnit) -> bool {
     Runner::of(&vm.runner).uses_hypervisor("qemu")
 }
 
-/// Returns the instances that have a file with this suffix in the run directory.
-fn instances(run_dir: &RunDir, suffix: &str) -> impl Iterator<Item = InstanceId> {
-    let entries = fs::read_dir(run_dir.vms()).into_iter().flatten().flatten();
-    entries.filter_map(move |entry| entry.file_name().to_str()?.strip_suffix(suffix)?.parse().ok())
-}
-
 /// The agent watches unit states, and rereads the run directory when this unit's state changes.
 fn notify_agent() {
     let _ = sd_notify::notify(&[NotifyState::Reloading]).and_then(|()| sd_notify::notify(&[NotifyState::Ready]));
@@ -150,7 +145,7 @@ pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
     let requests = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     requests.set_read_timeout(Some(REAP_INTERVAL))?;
     sd_notify::notify(&[NotifyState::Ready, NotifyState::WatchdogUsec(WATCHDOG_TIMEOUT_US)])?;
-    let mut pending: BTreeSet<InstanceId> = instances(run_dir, ".json").collect();
+    let mut pending: BTreeSet<InstanceId> = run_dir.instances_with(RunDir::vm).into_iter().collect();
     let mut threads = BTreeMap::<InstanceId, JoinHandle<()>>::new();
     let mut prober = Prober::new(run_dir);
     loop {
@@ -160,7 +155,7 @@ pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
         let (busy, due) = pending.into_iter().partition::<BTreeSet<_>, _>(|instance| threads.contains_key(instance));
         pending = busy;
         for instance in due {
-            let installed = run_dir::read::<InstalledVm>(&run_dir.vm(&instance)).ok().flatten();
+            let installed = run_dir.vm(&instance).read().ok().flatten();
             let Some(installed) = installed.filter(|installed| is_qemu(&installed.unit)) else { continue };
             let run_dir = run_dir.clone();
             threads.insert(instance, thread::Builder::new().spawn(move || guest::watch(&run_dir, &installed))?);
@@ -189,8 +184,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = RunDir::new(dir.path());
         let db = "db-0".parse::<InstanceId>().unwrap();
-        let is_waiting = [run_dir.vm_disk_full(&db), run_dir.vm_paused(&db), run_dir.vm_run(&db).stop()].map(|file| {
-            run_dir::write(&file, &DiskFull { image: "/a".into(), required_bytes: 1 }).unwrap();
+        let files =
+            [run_dir.vm_disk_full(&db).into_path(), run_dir.vm_paused(&db).into_path(), run_dir.vm_run(&db).stop()];
+        let is_waiting = files.map(|file| {
+            crate::run_dir::write(&file, &DiskFull { image: "/a".into(), required_bytes: 1 }).unwrap();
             waiting(&run_dir).contains_key(&db)
         });
         assert_eq!(is_waiting, [true, false, true]);

@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-mod failures;
+pub(crate) mod failures;
 mod liveness;
 mod readiness;
 

@@ -62,7 +62,7 @@ use crate::net::tap::Taps;
 use crate::net::{self, bridge};
 use crate::relay::{self, RelayError};
 use crate::requirements::access;
-use crate::run_dir::{self, FileError, InstalledVm, RunDir};
+use crate::run_dir::{self, FileError, InstalledVm, Lifetime, RunDir};
 use crate::runner::Runner;
 use crate::runner::script::boot_files::BootFiles;
 use crate::runner::script::qemu::StartMode;
@@ -202,7 +202,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         }
         LauncherCommand::Clean { name } => parse_instance(name).and_then(|id| clean_vm(&run_dir, &id)),
         LauncherCommand::RemoveDevices { name } => parse_instance(name).and_then(|id| {
-            let installed = run_dir::read::<InstalledVm>(&run_dir.vm(&id)).map_err(file_error(&id))?;
+            let installed = run_dir.vm(&id).read().map_err(file_error(&id))?;
             installed.map_or(Ok(()), |installed| remove_devices(&run_dir, &installed))
         }),
         LauncherCommand::ForwardReady { wait_seconds } => {
@@ -270,39 +270,29 @@ fn file_error(name: &impl ToString) -> impl Fn(FileError) -> LauncherError {
 }
 
 fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(), LauncherError> {
-    let path = run_dir.vm(id);
-    let installed = run_dir::read::<InstalledVm>(&path).map_err(file_error(&id))?;
-    let Some(installed) = installed else { return Err(RefusedStart::NotPlaced { name: id.to_string(), path }.into()) };
+    let file = run_dir.vm(id);
+    let installed = file.read().map_err(file_error(&id))?;
+    let Some(installed) = installed else {
+        return Err(RefusedStart::NotPlaced { name: id.to_string(), path: file.into_path() }.into());
+    };
     let unit = &installed.unit;
     if unit.failover != failover {
         return Err(RefusedStart::WrongUnit { name: id.to_string(), failover: unit.failover }.into());
     }
     let incoming = migration::admit(run_dir, unit)?;
-    let last = run_dir::read::<ExitRecord>(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
+    let last = run_dir.vm_exit(id).read().map_err(file_error(&id))?;
     if let Some(last) = last.filter(|last| exit::is_finished(Some(last), unit.generation, unit.restart)) {
         // Report readiness first: an exit that the restart policy accepts is not a failure, so the unit must become
         // inactive, not failed.
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         return Err(RefusedStart::Finished { name: id.to_string(), last, policy: unit.restart }.into());
     }
-    let restart_backoff = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;
+    let restart_backoff = run_dir.vm_backoff(id).read().map_err(file_error(&id))?;
     if let Some(state) = restart_backoff.filter(|state| !state.remaining(backoff::now()).is_zero()) {
         let seconds = state.remaining(backoff::now()).as_secs();
         return Err(RefusedStart::BackingOff { name: id.to_string(), ends: state.in_a_row, seconds }.into());
     }
-    for pause_file in [
-        RunDir::vm_paused,
-        RunDir::vm_backup_hold,
-        RunDir::vm_awaits_mirror,
-        RunDir::vm_disk_full,
-        RunDir::vm_disk_error,
-        RunDir::vm_disk_io,
-        RunDir::vm_image_faults,
-        RunDir::vm_clock_behind,
-        RunDir::vm_thaw,
-    ] {
-        run_dir::remove(&pause_file(run_dir, id)).map_err(file_error(&id))?;
-    }
+    run_dir.expire(id, Lifetime::Hypervisor).map_err(file_error(&id))?;
     if last.is_some_and(|last| last.exit == Exit::NotStarted) {
         // Otherwise the runner's next exit could be mistaken for a launcher failure.
         run_dir::remove(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
@@ -385,14 +375,10 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     // The guest may be paused before its first check. One that arrives brings its own record, or is from a
     // released agent.
     let phase = if incoming.is_some() { InstancePhase::Running } else { InstancePhase::Starting };
-    run_dir::write(&run_dir.vm_readiness(&installed.unit.instance), &phase).map_err(file_error(&name()))?;
+    run_dir.vm_readiness(&installed.unit.instance).write(&phase).map_err(file_error(&name()))?;
     let reception = incoming.map(|incoming| Reception::open(incoming, &installed.unit.instance, &volumes, &ids));
     let reception = reception.transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
-    for previous_run_file in
-        [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses, RunDir::vm_cleaned]
-    {
-        run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
-    }
+    run_dir.expire(&installed.unit.instance, Lifetime::Boot).map_err(file_error(&name()))?;
     let program = runner.run_program();
     // Check the runner before creating any device, and while a failure can still be recorded.
     let login = login::generate_key(run_dir, &installed.unit.instance, runner);
@@ -407,7 +393,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         eprintln!("blixard launcher: {} will not resume automatically after a full disk: {error}", name());
     }
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
-    let successor = run_dir::read(&run_dir.vm_successor(&installed.unit.instance)).map_err(file_error(&name()))?;
+    let successor = run_dir.vm_successor(&installed.unit.instance).read().map_err(file_error(&name()))?;
     storage
         .iter()
         .try_for_each(|storage| shared_storage::admit(run_dir, &installed.unit, storage, &ids, reception.is_some()))?;
@@ -468,8 +454,8 @@ fn check_shares(installed: &InstalledVm, runner: &Runner) -> Result<(), Launcher
 /// Records what a migration needs to know about this start.
 fn record_boot(run_dir: &RunDir, instance: &InstanceId, runner: &StorePath) -> Result<(), FileError> {
     let files = BootFiles::named_in(&Runner::of(runner));
-    run_dir::write(&run_dir.vm_boot_files(instance), &files)?;
-    run_dir::write(&run_dir.vm_booted(instance), runner)
+    run_dir.vm_boot_files(instance).write(&files)?;
+    run_dir.vm_booted(instance).write(runner)
 }
 
 /// Execs the runner. Returns only on failure.
@@ -514,11 +500,11 @@ fn remove_devices(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), Launc
         });
     let devices = devices::tear_down(run_dir, installed);
     taps.and(devices.map_err(|source| LauncherError::Devices { name: id.to_string(), source }))?;
-    run_dir::write(&run_dir.vm_cleaned(id), &()).map_err(file_error(&id))
+    run_dir.vm_cleaned(id).write(&()).map_err(file_error(&id))
 }
 
 fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
-    let Some(installed) = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))? else {
+    let Some(installed) = run_dir.vm(id).read().map_err(file_error(&id))? else {
         return Ok(());
     };
     let taps = remove_devices(run_dir, &installed);
@@ -531,7 +517,7 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
         }
         return taps;
     }
-    let state = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;
+    let state = run_dir.vm_backoff(id).read().map_err(file_error(&id))?;
     let now = backoff::now();
     let is_refusal = exit == Exit::Exited(exit::REFUSED.into());
     if is_refusal && state.is_some_and(|state| !state.remaining(now).is_zero()) {
@@ -540,7 +526,7 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
     }
     // A refused start, for example before the fence is armed, does not count as an exit.
     let counted = (!is_refusal).then(|| RestartBackoff::after_exit(state, now, exit.is_success()));
-    let backoff_written = counted.map_or(Ok(()), |state| run_dir::write(&run_dir.vm_backoff(id), &state));
+    let backoff_written = counted.map_or(Ok(()), |state| run_dir.vm_backoff(id).write(&state));
     let recorded = record_exit(&run_dir.vm_exit(id), unit.generation, unit.restart, exit);
     backoff_written.and(recorded).map_err(file_error(&id)).and(taps)
 }
@@ -596,7 +582,7 @@ pub mod tests {
         let unit = VmUnit { generation: Generation(3), failover, ..unit("web-0") };
         let account = run_dir::Account { user: "nobody".into(), group: "nogroup".into() };
         let installed = InstalledVm { unit, account, bridge: None, work_dir: dir.join("web-0") };
-        run_dir::write(&run_dir.vm(&installed.unit.instance), &installed).unwrap();
+        run_dir.vm(&installed.unit.instance).write(&installed).unwrap();
         run_dir
     }
 

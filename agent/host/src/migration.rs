@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use blixard_core::migration::Report;
 use blixard_core::types::{Attempt, InstanceId};
@@ -19,8 +19,6 @@ use blixard_core::unit::Incoming;
 use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
-
-const HOLD_SUFFIX: &str = ".hold";
 
 /// Why an instance's hypervisor must stay paused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,7 +33,7 @@ impl MigrationHold {
     /// # Errors
     /// The file is unreadable. The caller must then assume a hold.
     pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Result<Option<Self>, FileError> {
-        run_dir::read(&run_dir.vm_hold(instance))
+        run_dir.vm_hold(instance).read()
     }
 
     pub const fn attempt(&self) -> Attempt {
@@ -53,7 +51,8 @@ pub fn held_for(run_dir: &RunDir, instance: &InstanceId) -> Option<Attempt> {
 
 /// Returns [`held_for`] of all instances that are on hold.
 pub fn holds(run_dir: &RunDir) -> BTreeMap<InstanceId, Attempt> {
-    instances(&run_dir.vms(), HOLD_SUFFIX).filter_map(|id| Some((id.clone(), held_for(run_dir, &id)?))).collect()
+    let held = run_dir.instances_with(RunDir::vm_hold);
+    held.into_iter().filter_map(|id| Some((id.clone(), held_for(run_dir, &id)?))).collect()
 }
 
 /// What the relay is doing for one migration. The relay outlives upgrades, so new fields need defaults.
@@ -82,20 +81,11 @@ pub struct Progress {
 /// Returns the status of each migration that the relay works on.
 pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, Status> {
     let read = |id: InstanceId| run_dir::read(&run_dir.migration_status(&id)).ok().flatten().map(|status| (id, status));
-    instances(&run_dir.migration_statuses(), ".json").filter_map(read).collect()
-}
-
-fn instances(directory: &Path, suffix: &'static str) -> impl Iterator<Item = InstanceId> + use<> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(move |entry| entry.file_name().to_str()?.strip_suffix(suffix)?.parse().ok())
+    let entries = fs::read_dir(run_dir.migration_statuses()).into_iter().flatten().flatten();
+    entries.filter_map(|entry| run_dir::owner(entry.file_name().to_str()?)).filter_map(read).collect()
 }
 
 impl RunDir {
-    /// Holds a [`MigrationHold`].
-    pub fn vm_hold(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}{HOLD_SUFFIX}"))
-    }
-
     fn migration_statuses(&self) -> PathBuf {
         self.relay().join("migrations")
     }

@@ -141,10 +141,6 @@ impl RunDir {
     pub fn relay_arrival(&self, instance: &InstanceId) -> PathBuf {
         self.relay().join(format!("arrivals/{instance}.json"))
     }
-    /// Exists while only the relay may resume a guest that starts paused.
-    pub fn vm_awaits_mirror(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.awaits-mirror"))
-    }
     /// Returns the instances that have a [`Self::relay_primary`] file.
     pub fn relay_primaries(&self) -> Vec<InstanceId> {
         self.relay_instances("primary")

@@ -3,6 +3,9 @@
 //! The agent writes `vms/web-0.json` and `tasks/task-7.json`; the launcher writes the `*.exit.json` files next to them.
 //! A reboot clears the directory, which revokes every permission to start an instance or task.
 
+mod instance_files;
+mod run_file;
+
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -11,6 +14,8 @@ use std::path::{Path, PathBuf};
 use blixard_core::types::{Generation, InstanceId, TaskId};
 use blixard_core::unit::{TaskUnit, VmUnit};
 use blixard_sys::{if_exists, ignore_missing};
+pub(crate) use instance_files::Lifetime;
+pub use run_file::{Raw, RunFile};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -119,101 +124,9 @@ impl RunDir {
     pub fn taps(&self) -> PathBuf {
         self.0.join("taps.json")
     }
-    /// Holds an [`InstalledVm`].
-    pub fn vm(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.json"))
-    }
-    /// Holds a [`blixard_core::unit::ExitRecord`].
-    pub fn vm_exit(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}{EXIT_SUFFIX}.json"))
-    }
-    /// Holds a [`RestartBackoff`](crate::launcher::backoff::RestartBackoff).
-    pub fn vm_backoff(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.ends"))
-    }
-    /// Holds the private key that the cluster's hosts use to log in to the guest.
-    pub fn vm_login(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.login"))
-    }
-    /// Holds the runner that the VM last booted with. The guest may have switched to another system since then.
-    pub fn vm_booted(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.booted"))
-    }
-    /// Holds the [`BootFiles`](crate::runner::script::boot_files::BootFiles) of the VM's last start.
-    pub fn vm_boot_files(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.opened"))
-    }
-    /// Holds the result of the last live switch since the VM was started.
-    pub fn vm_switch(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.switch"))
-    }
-    /// Holds the liveness check that the guest has passed since the VM was started.
-    pub fn vm_alive(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.alive"))
-    }
-    /// Holds the phase that the guest has reached by its readiness check since the VM was started.
-    pub fn vm_readiness(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.readiness"))
-    }
-    /// Holds the guest's current run of failed liveness checks.
-    pub fn vm_failing(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.failing"))
-    }
-    /// Holds the addresses at which the guest was last seen since the VM was started.
-    pub fn vm_addresses(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.addresses"))
-    }
-    /// Exists once the taps and shares of the VM's last start have been removed.
-    pub fn vm_cleaned(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.cleaned"))
-    }
-    /// Holds a disk image of the guest's saved files.
-    pub fn vm_files(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.files"))
-    }
-    /// Holds the last generation that has taken over from a guest that was running on this host.
-    pub fn vm_successor(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.successor"))
-    }
-    /// Exists while the VM is paused by a user.
-    pub fn vm_paused(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.paused"))
-    }
-    /// Exists while the VM is paused for a backup or snapshot.
-    pub fn vm_backup_hold(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.backup-hold"))
-    }
     /// Locked by the job that needs the VM paused.
     pub fn backup_hold_owner(&self, instance: &InstanceId) -> PathBuf {
         self.volume_jobs().join(format!("{instance}.hold-owner"))
-    }
-    /// Locked while a launcher changes the holds of the VM.
-    pub fn vm_control_lock(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.control-lock"))
-    }
-    /// Holds a [`DiskFull`](crate::guest_monitor::DiskFull) while QEMU has paused the guest for lack of space.
-    pub fn vm_disk_full(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.disk-full"))
-    }
-    /// Holds a [`DiskError`](crate::guest_monitor::DiskError) once a disk of the guest has returned IO errors.
-    pub fn vm_disk_error(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.disk-error"))
-    }
-    /// Holds an [`IoRecord`](crate::guest_monitor::guest_io::IoRecord) while QEMU runs a guest with a writable disk.
-    pub fn vm_disk_io(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.disk-io"))
-    }
-    /// Holds the [`ImageFault`](crate::guest_monitor::image::ImageFault)s of a running guest that has any.
-    pub fn vm_image_faults(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.image-faults"))
-    }
-    /// Exists from the end of a pause for a disk fault or a backup until the agent sets the guest's clock.
-    pub fn vm_clock_behind(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.clock-behind"))
-    }
-    /// Holds what the agent has last seen of a freeze of the guest's file systems.
-    pub fn vm_thaw(&self, instance: &InstanceId) -> PathBuf {
-        self.vms().join(format!("{instance}.thaw"))
     }
     pub fn vm_run(&self, instance: &InstanceId) -> RunFiles {
         RunFiles(self.vms().join(instance.to_string()))

@@ -17,7 +17,7 @@ mod recent_exits;
 mod restarts;
 mod runners;
 mod services;
-mod switch;
+pub(crate) mod switch;
 mod volume_jobs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,11 +194,11 @@ impl<N: NixStore> Systemd<N> {
             bridge: self.settings.bridge.clone(),
             work_dir: self.volumes.path(&vm.instance.to_string()),
         };
-        run_dir::write(&self.run_dir.vm(&vm.instance), &installed).map_err(file_error(&unit))
+        self.run_dir.vm(&vm.instance).write(&installed).map_err(file_error(&unit))
     }
 
     async fn stop_vm(&self, instance: &InstanceId) -> Result<(), UnitsError> {
-        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(instance)).ok().flatten().map(|file| file.unit);
+        let installed = self.run_dir.vm(instance).read().ok().flatten().map(|file| file.unit);
         if let Some(vm) = &installed {
             self.record_unknown_runner(vm).await;
         }
@@ -215,33 +215,7 @@ impl<N: NixStore> Systemd<N> {
             }
         }
         self.await_synced(instance).await?;
-        let run_dir = &self.run_dir;
-        for of in [
-            RunDir::vm_backoff,
-            RunDir::vm_paused,
-            RunDir::vm_backup_hold,
-            RunDir::vm_control_lock,
-            RunDir::vm_disk_full,
-            RunDir::vm_disk_error,
-            RunDir::vm_disk_io,
-            RunDir::vm_image_faults,
-            RunDir::vm_clock_behind,
-            RunDir::vm_thaw,
-            RunDir::vm_login,
-            RunDir::vm_booted,
-            RunDir::vm_boot_files,
-            RunDir::vm_switch,
-            RunDir::vm_alive,
-            RunDir::vm_readiness,
-            RunDir::vm_failing,
-            RunDir::vm_addresses,
-            RunDir::vm_cleaned,
-            RunDir::vm_hold,
-            RunDir::vm_awaits_mirror,
-        ] {
-            run_dir::remove(&of(run_dir, instance)).map_err(file_error(&instance.to_string()))?;
-        }
-        run_dir.vm_run(instance).remove().map_err(file_error(&instance.to_string()))?;
+        self.run_dir.end_placement(instance).map_err(file_error(&instance.to_string()))?;
         // Remove the GC root last, so that the instance is still observed if the agent exits before this point.
         self.runners.release(instance).await
     }
@@ -417,7 +391,7 @@ impl<N: NixStore> Units for Systemd<N> {
 
     async fn connect_port(&self, vm: &VmUnit, port: u16) -> Result<GuestStream, UnitsError> {
         // During a rollout, the instance runs its installed definition until it is updated.
-        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&vm.instance)).ok().flatten();
+        let installed = self.run_dir.vm(&vm.instance).read().ok().flatten();
         let vm = installed.map_or_else(|| vm.clone(), |installed| installed.unit);
         let work_dir = self.volumes.path(&vm.instance.to_string());
         match vsock_client::connect(&Runner::of(&vm.runner), &work_dir, port).await {
@@ -447,7 +421,7 @@ impl<N: NixStore> Units for Systemd<N> {
 
     fn pass_on_files(&self, successor: &VmUnit) -> Result<(), UnitsError> {
         let VmUnit { instance, generation, .. } = successor;
-        run_dir::write(&self.run_dir.vm_successor(instance), generation).map_err(file_error(&instance.to_string()))
+        self.run_dir.vm_successor(instance).write(generation).map_err(file_error(&instance.to_string()))
     }
 
     fn saved_files(&self, instance: &InstanceId, after: u64) -> Option<SavedFiles> {

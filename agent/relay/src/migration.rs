@@ -152,7 +152,7 @@ impl Migrator {
     /// Has the agent set the guest's clock, which stands still during a pause, if that was long.
     fn note_pause(&self, pause: Option<Duration>) {
         if pause.is_some_and(|pause| pause > MAX_CLOCK_LAG)
-            && let Err(error) = run_dir::write(&self.run_dir().vm_clock_behind(&self.instance), &())
+            && let Err(error) = self.run_dir().vm_clock_behind(&self.instance).write(&())
         {
             tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot have a guest's clock set");
         }

@@ -31,6 +31,9 @@ const HOST: &[&str] = &[
     "systemd",
 ];
 
+/// The table of run files names the type of each file, whichever module defines it.
+const RUN_FILE_TABLE: &str = "agent/host/src/run_dir/instance_files.rs";
+
 /// The modules of `blixard-core` that define what the state is given. They must not import it.
 const BELOW_STATE: &[&str] =
     &["command", "limits", "manifest", "migration", "network", "refusal", "replication", "service", "types", "unit"];
@@ -39,7 +42,7 @@ const BELOW_STATE: &[&str] =
 pub fn upward_imports(sources: &[Source]) -> Vec<String> {
     let position = |module: &str| HOST.iter().position(|known| *known == module);
     let mut found = Vec::new();
-    for source in sources.iter().filter(|source| source.has_extension("rs")) {
+    for source in sources.iter().filter(|source| source.has_extension("rs") && source.path != RUN_FILE_TABLE) {
         if let Some(own) = top_module(source, "agent/host/src/").filter(|own| *own != "lib") {
             if position(own).is_none() {
                 found.push(source.at(1, format_args!("{} does not list the module {own}", file!())));

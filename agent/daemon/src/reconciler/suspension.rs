@@ -36,8 +36,8 @@ pub(super) fn policy(limit_seconds: u32, run_dir: &RunDir) -> SuspensionPolicy {
 /// Makes the reconciler set the clocks of guests that are about to resume, and forget their failed liveness checks.
 pub(super) fn prepare_resume(suspension: &Suspension, run_dir: &RunDir) {
     for instance in &suspension.instances.frozen {
-        let prepared = run_dir::write(&run_dir.vm_clock_behind(instance), &())
-            .and_then(|()| run_dir::remove(&run_dir.vm_failing(instance)));
+        let prepared =
+            run_dir.vm_clock_behind(instance).write(&()).and_then(|()| run_dir::remove(&run_dir.vm_failing(instance)));
         if let Err(error) = prepared {
             tracing::warn!(%instance, error = error_chain(&error), "cannot schedule setting the clock of a guest");
         }

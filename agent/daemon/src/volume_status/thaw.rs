@@ -5,35 +5,23 @@
 use std::time::{Duration, SystemTime};
 
 use blixard_core::types::InstanceId;
-use blixard_host::hypervisor::guest_agent::GuestAgentError;
+use blixard_host::hypervisor::guest_agent::{GuestAgentError, Thaw};
 use blixard_host::hypervisor::holds::Holds;
-use blixard_host::run_dir::{self, RunDir};
+use blixard_host::run_dir::RunDir;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::error_chain;
-use serde::{Deserialize, Serialize};
 
 /// A job that freezes a running guest has thawed it, or has given up, after this long.
 const THAW_TIMEOUT: Duration = Duration::from_secs(90);
 
-#[derive(PartialEq, Serialize, Deserialize)]
-enum Thaw {
-    /// A poll has found the guest thawed after the freeze at this time. Only a job can remove the marker of a freeze.
-    Confirmed(Option<SystemTime>),
-    Failed {
-        message: String,
-    },
-}
-
-impl Thaw {
-    fn read(run_dir: &RunDir, id: &InstanceId) -> Self {
-        run_dir::read(&run_dir.vm_thaw(id)).ok().flatten().unwrap_or(Self::Confirmed(None))
-    }
+fn last_seen(run_dir: &RunDir, id: &InstanceId) -> Thaw {
+    run_dir.vm_thaw(id).read().ok().flatten().unwrap_or(Thaw::Confirmed(None))
 }
 
 /// Evaluates a poll of the guest agent, given its error and the time of any freeze whose job has not seen the thaw.
 pub fn record_poll(run_dir: &RunDir, id: &InstanceId, error: Option<&GuestAgentError>, freeze: Option<SystemTime>) {
-    let known = Thaw::read(run_dir, id);
+    let known = last_seen(run_dir, id);
     let latest = match error {
         None | Some(GuestAgentError::Refused { .. }) => Thaw::Confirmed(freeze),
         Some(GuestAgentError::Frozen(cause)) => Thaw::Failed {
@@ -50,14 +38,14 @@ pub fn record_poll(run_dir: &RunDir, id: &InstanceId, error: Option<&GuestAgentE
         }
     };
     if latest != known
-        && let Err(error) = run_dir::write(&run_dir.vm_thaw(id), &latest)
+        && let Err(error) = run_dir.vm_thaw(id).write(&latest)
     {
         tracing::warn!(instance = %id, error = error_chain(&error), "cannot record whether a guest is frozen");
     }
 }
 
 pub fn problem(run_dir: &RunDir, id: &InstanceId) -> Option<Problem> {
-    let Thaw::Failed { message } = Thaw::read(run_dir, id) else { return None };
+    let Thaw::Failed { message } = last_seen(run_dir, id) else { return None };
     let hint =
         format!("the host retries the thaw while the guest runs; if this persists, run `blixard vm restart {id}`");
     Some(Problem::new(ProblemCode::ThawFailed, Subject::Instance(&id.to_string()), message, hint))
@@ -85,7 +73,7 @@ mod tests {
             ("the frozen guest is paused", true, Some(timeout()), None, true),
         ] {
             let marker = run_dir.vm_paused(&id);
-            if is_paused { run_dir::write(&marker, &()) } else { run_dir::remove(&marker) }.unwrap();
+            if is_paused { marker.write(&()) } else { blixard_host::run_dir::remove(&marker) }.unwrap();
             record_poll(&run_dir, &id, error.as_ref(), freeze);
             assert_eq!(problem(&run_dir, &id).is_some(), is_problem, "{case}");
         }

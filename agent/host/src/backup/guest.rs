@@ -5,7 +5,7 @@ use blixard_core::types::{InstanceId, NodeName};
 use crate::account::{AccountError, AccountIds};
 use crate::fence::processes_of;
 use crate::hypervisor::holds::Holds;
-use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::run_dir::RunDir;
 use crate::runner::Runner;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,7 +49,7 @@ impl RunState {
         if Holds::of(run_dir, instance).is_paused() {
             return Self::Paused;
         }
-        let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
+        let installed = run_dir.vm(instance).read().ok().flatten();
         let qmp_socket = installed.and_then(|vm| {
             let runner = Runner::of(&vm.unit.runner);
             let is_qemu = runner.uses_hypervisor("qemu");

@@ -29,7 +29,7 @@ const MAX_CHECKED_ENTRIES: usize = 1000;
 const UNITS: ShareUnits = ShareUnits {
     template: "blixard-directories",
     kinds: &["service"],
-    environment_extension: "directory-shares",
+    environment_file: RunDir::vm_directory_shares,
     variable: "RUNNER",
 };
 

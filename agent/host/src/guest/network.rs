@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use crate::guest::exec::GuestStream;
 use crate::net::link::link_local_address;
 use crate::net::{bridge, private};
-use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::run_dir::{InstalledVm, RunDir};
 use crate::runner::Runner;
 
 /// Timeout for a TCP connection to one of a guest's addresses. Linux repeats a lost SYN or ARP request after one second,
@@ -47,18 +47,18 @@ pub enum ConnectError {
 
 /// Returns the addresses and files that are needed to reach a local guest.
 pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
-    let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
+    let installed = run_dir.vm(instance).read().ok().flatten();
     let addresses = installed.as_ref().map_or_else(Vec::new, |installed| addresses(&installed.unit));
-    let login = run_dir.vm_login(instance);
+    let login = run_dir.vm_login(instance).into_path();
     let uses_agent = |installed: &InstalledVm| !login.exists() && Runner::of(&installed.unit.runner).has_guest_agent();
     GuestAccess {
         addresses,
         guest_agent: installed.filter(uses_agent).map(|installed| installed.work_dir),
         login,
-        alive: run_dir.vm_alive(instance),
-        failing: run_dir.vm_failing(instance),
-        readiness: run_dir.vm_readiness(instance),
-        last_addresses: run_dir.vm_addresses(instance),
+        alive: run_dir.vm_alive(instance).into_path(),
+        failing: run_dir.vm_failing(instance).into_path(),
+        readiness: run_dir.vm_readiness(instance).into_path(),
+        last_addresses: run_dir.vm_addresses(instance).into_path(),
     }
 }
 

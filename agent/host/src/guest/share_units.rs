@@ -7,7 +7,7 @@ use std::{fs, io};
 use blixard_core::types::InstanceId;
 use blixard_sys::program::run_tool;
 
-use crate::run_dir::{self, FileError, RunDir};
+use crate::run_dir::{self, FileError, Raw, RunDir, RunFile};
 
 /// An error starting or stopping the units of a share.
 #[derive(Debug, thiserror::Error)]
@@ -25,8 +25,8 @@ pub(super) struct ShareUnits {
     pub template: &'static str,
     /// The types of the units. The first is the one to start.
     pub kinds: &'static [&'static str],
-    /// The extension of the service's `EnvironmentFile=`.
-    pub environment_extension: &'static str,
+    /// The service's `EnvironmentFile=`.
+    pub environment_file: fn(&RunDir, &InstanceId) -> RunFile<Raw>,
     /// The variable in that file that tells the service what to run.
     pub variable: &'static str,
 }
@@ -37,7 +37,7 @@ impl ShareUnits {
         let units = self.names(id);
         // systemd refuses to start a socket while the previous run's daemon is still stopping.
         systemctl(&["stop"], &units)?;
-        let path = self.environment_file(run_dir, id);
+        let path = (self.environment_file)(run_dir, id).into_path();
         // A store path has no characters that need quoting.
         let written = fs::write(&path, format!("{}={}\n", self.variable, value.display()));
         written.map_err(|source| ShareUnitsError::Write { path, source })?;
@@ -46,17 +46,13 @@ impl ShareUnits {
 
     /// Stops the units, if the VM's last start has started them.
     pub fn stop(&self, run_dir: &RunDir, id: &InstanceId) -> Result<(), ShareUnitsError> {
-        let path = self.environment_file(run_dir, id);
+        let path = (self.environment_file)(run_dir, id).into_path();
         if !path.exists() {
             return Ok(());
         }
         // The service is ordered to stop after the VM's unit, which is waiting for this process.
         systemctl(&["stop", "--no-block"], &self.names(id))?;
         Ok(run_dir::remove(&path)?)
-    }
-
-    fn environment_file(&self, run_dir: &RunDir, id: &InstanceId) -> PathBuf {
-        run_dir.vms().join(format!("{id}.{}", self.environment_extension))
     }
 
     fn names(&self, id: &InstanceId) -> Vec<String> {

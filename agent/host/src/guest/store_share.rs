@@ -13,7 +13,7 @@ use crate::runner::Runner;
 const UNITS: ShareUnits = ShareUnits {
     template: "blixard-store",
     kinds: &["socket", "service"],
-    environment_extension: "store-share",
+    environment_file: RunDir::vm_store_share,
     variable: "VIRTIOFSD",
 };
 

@@ -73,7 +73,8 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
     }
     let _ = fs::remove_file(run_dir.vm_disk_io(id));
     let _ = fs::remove_file(run_dir.vm_image_faults(id));
-    let removed = [run_dir.vm_disk_full(id), run_dir.vm_disk_error(id)].map(|record| fs::remove_file(record).is_ok());
+    let removed =
+        [fs::remove_file(run_dir.vm_disk_full(id)).is_ok(), fs::remove_file(run_dir.vm_disk_error(id)).is_ok()];
     if removed.contains(&true) {
         notify_agent();
     }
@@ -200,7 +201,7 @@ impl Guest<'_> {
 
     /// Applies the installed limits if they have changed. A failure is retried at the next poll.
     fn apply_limits(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
-        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.installed.unit.instance)).ok().flatten();
+        let installed = self.run_dir.vm(&self.installed.unit.instance).read().ok().flatten();
         let limits = installed.map(|installed| installed.unit.disk_limits);
         let Some(limits) = limits.filter(|limits| self.limits != Some(*limits)) else { return Ok(()) };
         self.limits = None;
@@ -219,7 +220,7 @@ impl Guest<'_> {
 
     fn record_io(&self, counters: DiskIo) {
         let record = IoRecord { at_ns: boot_time::now().0, counters, limit_error: self.limit_error.clone() };
-        if let Err(error) = run_dir::write(&self.run_dir.vm_disk_io(&self.installed.unit.instance), &record) {
+        if let Err(error) = self.run_dir.vm_disk_io(&self.installed.unit.instance).write(&record) {
             eprintln!("blixard guest monitor: {}", error_chain(&error));
         }
     }
@@ -257,7 +258,7 @@ fn record(run_dir: &RunDir, id: &InstanceId, faults: &GuestFaults) {
     }
     let has_resumed = before.pause().is_some() && faults.pause().is_none();
     let results = [
-        if has_resumed { run_dir::write(&run_dir.vm_clock_behind(id), &()) } else { Ok(()) },
+        if has_resumed { run_dir.vm_clock_behind(id).write(&()) } else { Ok(()) },
         store(&run_dir.vm_disk_error(id), faults.error.as_ref()),
         store(&run_dir.vm_disk_full(id), faults.full.as_ref()),
     ];

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::hypervisor::qmp::{Monitor, MonitorError, all};
-use crate::run_dir::{self, RunDir};
+use crate::run_dir::RunDir;
 
 /// The throttle group of all writable disks, which makes them share the limits.
 const GROUP: &str = "blixard";
@@ -24,7 +24,7 @@ pub struct IoRecord {
 
 impl IoRecord {
     pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Option<Self> {
-        run_dir::read(&run_dir.vm_disk_io(instance)).ok().flatten()
+        run_dir.vm_disk_io(instance).read().ok().flatten()
     }
 }
 

@@ -18,7 +18,7 @@ use crate::guest::user_data::{self, Defect};
 use crate::hypervisor::qmp::{Monitor, MonitorError};
 use crate::import::boot::{Firmware, Hardware, Layout, Mismatch};
 use crate::import::{BOOT_DISK, FIRMWARE_VARIABLES};
-use crate::run_dir::{self, RunDir};
+use crate::run_dir::RunDir;
 use crate::runner::Runner;
 use crate::runner::declared_volumes::find;
 use crate::runner::script::qemu::SLEEP_PROPERTIES;
@@ -37,7 +37,7 @@ pub enum ImageFault {
 }
 
 pub fn faults(run_dir: &RunDir, instance: &InstanceId) -> Vec<ImageFault> {
-    run_dir::read(&run_dir.vm_image_faults(instance)).ok().flatten().unwrap_or_default()
+    run_dir.vm_image_faults(instance).read().ok().flatten().unwrap_or_default()
 }
 
 pub(super) struct ImageWatch {
@@ -106,7 +106,7 @@ impl ImageWatch {
     pub fn record(&self, run_dir: &RunDir, instance: &InstanceId) {
         let found: Vec<_> = self.of_disks.iter().chain(&self.of_user_data).chain(&self.of_usb).cloned().collect();
         if found != faults(run_dir, instance)
-            && let Err(error) = run_dir::write(&run_dir.vm_image_faults(instance), &found)
+            && let Err(error) = run_dir.vm_image_faults(instance).write(&found)
         {
             eprintln!("blixard guest monitor: {}", error_chain(&error));
         }

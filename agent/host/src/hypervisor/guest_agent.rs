@@ -14,8 +14,8 @@ use blixard_core::limits;
 use blixard_core::untrusted::abbreviate;
 use data_encoding::BASE64;
 use ring::rand::{SystemRandom, generate};
-use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::files::pinned::Pinned;
@@ -34,6 +34,16 @@ const MAX_REASON_BYTES: usize = 200;
 pub const FREEZE_MARKER: &str = ".freezing";
 /// A killed job leaves the marker behind, so it expires.
 const FREEZE_MARKER_TTL: Duration = Duration::from_secs(300);
+
+/// Whether a guest's file systems have been thawed after a freeze.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub enum Thaw {
+    /// A poll has found the guest thawed after the freeze at this time. Only a job can remove the marker of a freeze.
+    Confirmed(Option<SystemTime>),
+    Failed {
+        message: String,
+    },
+}
 
 /// Returns whether a freeze may be occupying the guest agent of the VM in `directory`.
 pub fn is_freezing(directory: &Path) -> bool {

@@ -103,11 +103,11 @@ impl<'a> Holds<'a> {
     /// Released relays and launchers use the same files.
     fn file(self, hold: Hold) -> Option<PathBuf> {
         match hold {
-            Hold::Operator => Some(self.run_dir.vm_paused(self.instance)),
-            Hold::Backup => Some(self.run_dir.vm_backup_hold(self.instance)),
+            Hold::Operator => Some(self.run_dir.vm_paused(self.instance).into_path()),
+            Hold::Backup => Some(self.run_dir.vm_backup_hold(self.instance).into_path()),
             Hold::Disk => None,
-            Hold::Mirror => Some(self.run_dir.vm_awaits_mirror(self.instance)),
-            Hold::Migration => Some(self.run_dir.vm_hold(self.instance)),
+            Hold::Mirror => Some(self.run_dir.vm_awaits_mirror(self.instance).into_path()),
+            Hold::Migration => Some(self.run_dir.vm_hold(self.instance).into_path()),
         }
     }
 

@@ -47,7 +47,7 @@ pub fn main_process() -> Option<Pid> {
 ///
 /// Returns immediately if no shutdown request can be sent; systemd then kills the hypervisor.
 pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(), LauncherError> {
-    let installed = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))?;
+    let installed = run_dir.vm(id).read().map_err(file_error(&id))?;
     let Some(pid) = main else { return Ok(()) };
     let Some(installed) = installed else { return Ok(()) };
     let main = match pidfd_open(pid, PidfdFlags::empty()) {

@@ -1,9 +1,8 @@
 //! The files and devices that an instance leaves on this host.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::io;
 use std::time::Duration;
-use std::{fs, io};
 
 use blixard_core::types::InstanceId;
 use rustix::fs::OFlags;
@@ -48,7 +47,7 @@ impl<N> Systemd<N> {
     }
 
     pub(super) fn find_instances_with_files(&self) -> BTreeSet<InstanceId> {
-        self.run_files().map(|(owner, _)| owner).chain(self.volumes.instances()).collect()
+        self.run_dir.instance_files().map(|(owner, _)| owner).chain(self.volumes.instances()).collect()
     }
 
     /// The copy in the run directory is what the cluster last confirmed. A reboot removes it.
@@ -76,13 +75,7 @@ impl<N> Systemd<N> {
     }
 
     pub(super) fn remove_run_files(&self, instance: &InstanceId) -> Result<(), UnitsError> {
-        let mut own = self.run_files().filter(|(owner, _)| owner == instance);
+        let mut own = self.run_dir.instance_files().filter(|(owner, _)| owner == instance);
         own.try_for_each(|(_, path)| run_dir::remove(&path)).map_err(file_error(&instance.to_string()))
-    }
-
-    /// Returns the files named `INSTANCE.*` in the run directory.
-    fn run_files(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
-        let entries = fs::read_dir(self.run_dir.vms()).into_iter().flatten().flatten();
-        entries.filter_map(|entry| Some((entry.file_name().to_str()?.split_once('.')?.0.parse().ok()?, entry.path())))
     }
 }

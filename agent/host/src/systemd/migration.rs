@@ -11,7 +11,7 @@ use blixard_core::unit::{Incoming, Observed, VmUnit};
 use super::{Systemd, UnitsError, file_error, runners, vm_unit};
 use crate::migration::{MigrationHold, held_for};
 use crate::nix::NixStore;
-use crate::run_dir::{self, InstalledVm};
+use crate::run_dir::InstalledVm;
 use crate::runner::Runner;
 
 /// How long a paused hypervisor may take to exit by itself.
@@ -51,7 +51,7 @@ impl<N: NixStore> Systemd<N> {
             }
             self.runners.add_booted_root(&instance, &booted.runner).await?;
         }
-        let written = run_dir::write(&self.run_dir.vm_hold(&instance), &MigrationHold::Incoming(incoming.clone()));
+        let written = self.run_dir.vm_hold(&instance).write(&MigrationHold::Incoming(incoming.clone()));
         written.map_err(file_error(&instance.to_string()))?;
         if incoming.has_copy {
             self.with_volumes(move |volumes| volumes.make_way(&instance)).await?;
@@ -65,7 +65,7 @@ impl<N: NixStore> Systemd<N> {
             return Ok(());
         }
         // A kill would be logged as a failure of the unit. It follows in any case.
-        if let Ok(Some(InstalledVm { unit: vm, .. })) = run_dir::read(&self.run_dir.vm(instance)) {
+        if let Ok(Some(InstalledVm { unit: vm, .. })) = self.run_dir.vm(instance).read() {
             _ = tokio::time::timeout(EXIT_TIMEOUT, self.services.terminate(&vm_unit(instance, vm.failover))).await;
         }
         self.power_off_vm(instance, Generation(u64::MAX)).await?;

@@ -4,13 +4,11 @@ use blixard_core::types::{Generation, InstanceId};
 
 use super::{BusError, SIGKILL, Systemd, UnitsError, file_error, vm_unit};
 use crate::nix::NixStore;
-use crate::run_dir::{self, InstalledVm};
 
 impl<N: NixStore> Systemd<N> {
     /// Kills the hypervisor of `instance`, unless a generation after `stopped` is installed.
     pub(super) async fn power_off_vm(&self, instance: &InstanceId, stopped: Generation) -> Result<(), UnitsError> {
-        let installed =
-            run_dir::read::<InstalledVm>(&self.run_dir.vm(instance)).map_err(file_error(&instance.to_string()))?;
+        let installed = self.run_dir.vm(instance).read().map_err(file_error(&instance.to_string()))?;
         let Some(vm) = installed.map(|file| file.unit).filter(|vm| vm.generation <= stopped) else { return Ok(()) };
         self.stopped.record_kill(instance, vm.generation);
         let unit = vm_unit(instance, vm.failover);

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use blixard_core::unit::VmUnit;
 
-use crate::run_dir::{self, FileError, InstalledVm, RunDir, RunRecord};
+use crate::run_dir::{self, FileError, RunDir, RunRecord};
 
 /// Resets the backoff of the installed release before `vm` replaces it, and also its restart count if the runner
 /// differs.
 pub fn prepare_release(run_dir: &RunDir, vm: &VmUnit) -> Result<(), FileError> {
-    let installed = run_dir::read::<InstalledVm>(&run_dir.vm(&vm.instance)).unwrap_or_default();
+    let installed = run_dir.vm(&vm.instance).read().unwrap_or_default();
     if !installed.is_some_and(|installed| installed.unit.is_same_release(vm)) {
         run_dir::remove(&run_dir.vm_backoff(&vm.instance))?;
     }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
     use crate::launcher::run::begin;
     use crate::launcher::tests::unit;
-    use crate::run_dir::Account;
+    use crate::run_dir::{Account, InstalledVm};
     use crate::runner::Runner;
 
     /// Starts a run as the launcher does, and returns its restart count.

@@ -17,7 +17,7 @@ use super::{Systemd, UnitsError, file_error, vm_unit};
 use crate::guest::exec::{self, Connection, ExecError};
 use crate::guest::network;
 use crate::nix::NixStore;
-use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::run_dir::{self, RunDir};
 use crate::runner::Runner;
 use crate::runner::live_update::{self, NeedsRestart, Switch};
 use crate::shell::quoted;
@@ -38,7 +38,7 @@ pub enum LiveSwitchError {
 
 /// The last switch that has run in a guest since it booted.
 #[derive(Serialize, Deserialize)]
-struct LastSwitch {
+pub struct LastSwitch {
     /// The most recent earlier runner whose switch did not fail.
     from: StorePath,
     to: StorePath,
@@ -51,14 +51,14 @@ pub fn failed_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<String> {
 }
 
 fn last_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<LastSwitch> {
-    run_dir::read(&run_dir.vm_switch(&vm.instance)).ok().flatten()
+    run_dir.vm_switch(&vm.instance).read().ok().flatten()
 }
 
 impl<N: NixStore> Systemd<N> {
     /// Updates a running VM to the definition `vm` without a restart.
     pub(crate) async fn update_vm(&self, vm: &VmUnit, epoch: NodeEpoch) -> Result<(), UnitsError> {
         let unit = vm_unit(&vm.instance, vm.failover);
-        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&vm.instance)).ok().flatten();
+        let installed = self.run_dir.vm(&vm.instance).read().ok().flatten();
         let before = installed.map(|installed| installed.unit).filter(|before| before.runner != vm.runner);
         if let Some(before) = &before {
             if self.run_dir.volume_replacement(&vm.instance).exists() {
@@ -83,11 +83,11 @@ impl<N: NixStore> Systemd<N> {
     /// system and a rollback must undo them.
     async fn switch_system(&self, vm: &VmUnit, before: &VmUnit) -> Result<(), UnitsError> {
         // A VM started by an older release has no such file, and still runs the system that it booted with.
-        let path = self.run_dir.vm_booted(&vm.instance);
+        let file = self.run_dir.vm_booted(&vm.instance);
         let files_of = |error| file_error(&vm.instance.to_string())(error);
         let restart = |source: LiveSwitchError| UnitsError::LiveSwitch { instance: vm.instance.clone(), source };
-        let booted = run_dir::read::<StorePath>(&path).map_err(files_of)?.unwrap_or_else(|| before.runner.clone());
-        run_dir::write(&path, &booted).map_err(files_of)?;
+        let booted = file.read().map_err(files_of)?.unwrap_or_else(|| before.runner.clone());
+        file.write(&booted).map_err(files_of)?;
         // The guest loads kernel modules from the booted runner for as long as it runs.
         self.runners.add_booted_root(&vm.instance, &booted).await?;
         self.runners.add_root(vm).await?;
@@ -113,7 +113,7 @@ impl<N: NixStore> Systemd<N> {
             return run_dir::remove(&record).map_err(files_of);
         }
         let from = last.filter(|last| last.failure.is_some()).map_or_else(|| before.runner.clone(), |last| last.from);
-        run_dir::write(&record, &LastSwitch { from, to: vm.runner.clone(), failure }).map_err(files_of)
+        record.write(&LastSwitch { from, to: vm.runner.clone(), failure }).map_err(files_of)
     }
 }
 

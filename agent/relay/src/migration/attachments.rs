@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use blixard_core::limits;
 use blixard_core::types::InstanceId;
@@ -15,17 +15,7 @@ use blixard_sys::{if_exists, input};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-/// The files in the run directory. Append new ones at the end: a file is identified by its position.
-const RUN_FILES: [fn(&RunDir, &InstanceId) -> PathBuf; 7] = [
-    RunDir::vm_login,
-    RunDir::vm_switch,
-    RunDir::vm_alive,
-    RunDir::vm_addresses,
-    RunDir::vm_paused,
-    RunDir::vm_clock_behind,
-    RunDir::vm_readiness,
-];
-/// The small disks that the launcher creates in the working directory, likewise.
+/// The small disks that the launcher creates in the working directory. A disk is identified by its position.
 const DISKS: [&str; 2] = [saved_files::DISK, LOGIN_KEY_FILE];
 
 /// The content of each file that exists.
@@ -41,9 +31,10 @@ impl Attachments {
         let read_disk =
             |name: &str| input::read_bounded(open_file(&directory.join(name), OFlags::RDONLY)?, limits::RUNNER_FILE);
         Ok(Self {
-            run_files: RUN_FILES
+            run_files: run_dir
+                .migrating_files(instance)
                 .iter()
-                .map(|path| if_exists(fs::read(path(run_dir, instance))))
+                .map(|path| if_exists(fs::read(path)))
                 .collect::<Result<_, _>>()?,
             disks: DISKS.iter().map(|name| if_exists(read_disk(name))).collect::<Result<_, _>>()?,
         })
@@ -51,7 +42,7 @@ impl Attachments {
 
     /// Replaces the files that the target's launcher has created.
     pub fn write(&self, run_dir: &RunDir, instance: &InstanceId, directory: &Path) -> io::Result<()> {
-        for (path, content) in RUN_FILES.iter().map(|path| path(run_dir, instance)).zip(&self.run_files) {
+        for (path, content) in run_dir.migrating_files(instance).into_iter().zip(&self.run_files) {
             let written =
                 content.as_ref().map_or_else(|| run_dir::remove(&path), |content| run_dir::write_bytes(&path, content));
             written.map_err(io::Error::other)?;

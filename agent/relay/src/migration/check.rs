@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use blixard_core::migration::{Failure, Order};
-use blixard_core::types::StorePath;
 use blixard_host::files::probe::{Condition, probe};
 use blixard_host::guest::saved_files;
 use blixard_host::guest_monitor::file_systems::PROBE_INTERVAL;
@@ -47,8 +46,7 @@ impl Migrator {
         if self.run_dir().vm_awaits_mirror(&self.instance).exists() {
             return Err(Failure::Error("the guest has not started yet".to_owned()));
         }
-        let Some(booted) = run_dir::read::<StorePath>(&self.run_dir().vm_booted(&self.instance)).map_err(failed)?
-        else {
+        let Some(booted) = self.run_dir().vm_booted(&self.instance).read().map_err(failed)? else {
             return unsupported("an older release has started the guest\nhint: restart the VM once".to_owned());
         };
         let mut monitor = self.monitor(pid)?;
@@ -75,8 +73,7 @@ impl Migrator {
                 word(image)
             ));
         }
-        let files: BootFiles =
-            run_dir::read(&self.run_dir().vm_boot_files(&self.instance)).map_err(failed)?.unwrap_or_default();
+        let files: BootFiles = self.run_dir().vm_boot_files(&self.instance).read().map_err(failed)?.unwrap_or_default();
         let read_only = drives::read_only_images(&mut monitor).map_err(failed)?;
         if let Some(image) = read_only.iter().find(|image| files.is_replaced(image)) {
             return unsupported(format!(

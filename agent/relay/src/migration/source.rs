@@ -186,7 +186,7 @@ impl Migrator {
             return Err(Failure::NoQuorum);
         }
         // A launcher that has missed the hold runs only after this QEMU has exited, which the next step would show.
-        run_dir::write(&self.run_dir().vm_hold(&self.instance), &MigrationHold::Sent(order.attempt)).map_err(failed)?;
+        self.run_dir().vm_hold(&self.instance).write(&MigrationHold::Sent(order.attempt)).map_err(failed)?;
         let info = Info::query(&mut monitor).map_err(failed)?;
         if !info.is_completed() || run_state(&mut monitor).map_err(failed)? != "postmigrate" {
             let why = info.error().unwrap_or("another client of its monitor has interfered");

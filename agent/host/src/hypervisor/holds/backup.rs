@@ -13,7 +13,7 @@ use blixard_sys::program::run_tool;
 
 use super::{Connection, Hold, Holds};
 use crate::fence::{processes_of, wait_while_suspended};
-use crate::run_dir::{self, RunDir};
+use crate::run_dir::RunDir;
 
 pub(crate) const UNIT_PREFIX: &str = "blixard-hold@";
 /// How long a job waits for the end of its hold. The unit keeps trying after that.
@@ -83,5 +83,5 @@ pub(crate) fn end(run_dir: &RunDir, id: &InstanceId) {
         thread::sleep(RETRY_DELAY);
     }
     // A full run directory costs only the correction of the clock.
-    _ = run_dir::write(&run_dir.vm_clock_behind(id), &());
+    _ = run_dir.vm_clock_behind(id).write(&());
 }

@@ -18,7 +18,7 @@ use crate::fence::processes_of;
 use crate::hypervisor::ControlSocket;
 use crate::hypervisor::control::PAUSE_TIMEOUT;
 use crate::hypervisor::qmp::Monitor;
-use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::run_dir::{InstalledVm, RunDir};
 
 /// Timeout for another launcher's connection to end. It outlasts one whose requests are all as slow as they may be.
 const LOCK_TIMEOUT: Duration = PAUSE_TIMEOUT.saturating_mul(10);
@@ -41,7 +41,7 @@ enum Channel {
 impl Connection {
     /// Waits for any other launcher's connection to end, and connects. Requires root.
     pub fn open(run_dir: &RunDir, id: &InstanceId) -> io::Result<Self> {
-        let installed = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(io::Error::other)?;
+        let installed = run_dir.vm(id).read().map_err(io::Error::other)?;
         let Some(installed) = installed.filter(|_| !processes_of(id).is_empty()) else {
             return Err(io::Error::other("the VM is not running"));
         };
