@@ -1,6 +1,6 @@
-//! The guest monitor, which detects full, failed and hanging disks, and resumes the guests that QEMU paused for them.
-//! It also counts and limits the disk IO of these guests, wakes any that has suspended itself, and looks after the
-//! hardware of those from disk images.
+//! The guest monitor (`blixard-disk-watch.service`), which detects full, failed and hanging disks, and resumes the guests
+//! that QEMU paused for them. It also counts and limits the disk IO of QEMU guests, wakes any that has suspended itself,
+//! and looks after the hardware of those from disk images.
 //!
 //! ```text
 //!   launcher ── disk-watch.sock ──▶ gate disk-watch ──▶ INSTANCE.disk-full, INSTANCE.disk-error ──▶ agent
@@ -12,11 +12,15 @@
 //! The service is independent of the agent, which the same full disk may have stopped. It exits when no guest needs
 //! it and the agent requests no probes, and systemd starts it again at the next request.
 
+mod disks;
+mod faults;
 pub mod file_systems;
 mod guest;
 pub mod guest_io;
+mod hardware;
 pub mod image;
-pub(crate) mod qemu;
+mod qemu;
+mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -29,11 +33,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_core::types::InstanceId;
-use blixard_core::unit::{DiskFault, VmUnit};
+use blixard_core::unit::VmUnit;
+use blixard_core::untrusted::abbreviate;
+pub use faults::{DiskError, DiskFull, GuestFaults};
 use file_systems::Prober;
 use guest_io::IoRecord;
 use sd_notify::NotifyState;
-use serde::{Deserialize, Serialize};
 
 use crate::hypervisor::holds::{Hold, Holds};
 use crate::run_dir::RunDir;
@@ -45,47 +50,7 @@ const REAP_INTERVAL: Duration = Duration::from_secs(1);
 const WATCHDOG_TIMEOUT_US: u32 = 30_000_000;
 /// Maximum size of a request, which is the name of an instance or an absolute path.
 const MAX_REQUEST_BYTES: usize = 4096;
-
-/// The record of a guest that is paused for lack of space.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DiskFull {
-    /// The real path of the image that cannot be written, as printable text.
-    pub image: String,
-    /// The free space at which the guest is resumed.
-    pub required_bytes: u64,
-}
-
-/// The record of a guest whose disk has returned IO errors.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DiskError {
-    /// As in [`DiskFull`].
-    pub image: String,
-    /// Whether QEMU has paused the guest and keeps its writes. Otherwise the guest has seen the errors, and the record
-    /// stays until it exits.
-    pub is_paused: bool,
-}
-
-/// The records of one guest.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct GuestFaults {
-    pub full: Option<DiskFull>,
-    pub error: Option<DiskError>,
-}
-
-impl GuestFaults {
-    pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Self {
-        Self {
-            full: run_dir.vm_disk_full(instance).read().ok().flatten(),
-            error: run_dir.vm_disk_error(instance).read().ok().flatten(),
-        }
-    }
-
-    /// Returns why QEMU has paused the guest, if it has.
-    pub fn pause(&self) -> Option<DiskFault> {
-        let is_failing = self.error.as_ref().is_some_and(|error| error.is_paused);
-        self.full.as_ref().map(|_| DiskFault::Full).or(is_failing.then_some(DiskFault::Failing))
-    }
-}
+const MAX_ERROR_BYTES: usize = 300;
 
 /// Returns the guests whose disks have returned IO errors.
 pub fn errors(run_dir: &RunDir) -> BTreeMap<InstanceId, DiskError> {
@@ -135,6 +100,11 @@ fn is_qemu(vm: &VmUnit) -> bool {
     Runner::of(&vm.runner).uses_hypervisor("qemu")
 }
 
+/// An error may quote QEMU, whose text is untrusted.
+fn printable_error(text: &str) -> String {
+    abbreviate(text, MAX_ERROR_BYTES)
+}
+
 /// The agent watches unit states, and rereads the run directory when this unit's state changes.
 fn notify_agent() {
     let _ = sd_notify::notify(&[NotifyState::Reloading]).and_then(|()| sd_notify::notify(&[NotifyState::Ready]));
@@ -166,7 +136,7 @@ pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
         prober.collect(now);
         let is_idle = threads.is_empty() && prober.is_idle(now);
         match received {
-            Ok(length) if request[0] == b'/' => prober.begin(Path::new(OsStr::from_bytes(&request[..length])), now)?,
+            Ok(length) if request[0] == b'/' => prober.begin(Path::new(OsStr::from_bytes(&request[..length])), now),
             Ok(length) => pending.extend(String::from_utf8_lossy(&request[..length]).parse::<InstanceId>().ok()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock && is_idle => return Ok(()),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}

@@ -9,10 +9,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_core::types::InstanceId;
-use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
 use super::notify_agent;
+use super::steps::{Step, StepLog};
 use crate::files::probe::{Condition, probe};
 use crate::run_dir::{self, RunDir};
 use crate::volumes::mounts::mounted_instances;
@@ -64,6 +64,7 @@ pub(super) struct Prober {
     /// The unfinished probes and their starts, by mount. The root's has no instance.
     probes: BTreeMap<Option<InstanceId>, (JoinHandle<Condition>, Instant)>,
     requested_at: Option<Instant>,
+    log: StepLog,
 }
 
 impl Prober {
@@ -73,20 +74,22 @@ impl Prober {
             found: FileSystems::read(run_dir),
             probes: BTreeMap::new(),
             requested_at: None,
+            log: StepLog::new("volumes".to_owned()),
         }
     }
 
     /// Probes `root` and the instances' mounts in it, except those whose last probe has not returned.
-    pub fn begin(&mut self, root: &Path, now: Instant) -> io::Result<()> {
+    pub fn begin(&mut self, root: &Path, now: Instant) {
         self.requested_at = Some(now);
         let mounted = mounted_instances(root);
         self.found.mounts.retain(|instance, _| mounted.contains(instance));
         self.probes.retain(|mount, _| mount.as_ref().is_none_or(|instance| mounted.contains(instance)));
+        let mut spawned = self.spawn(root.to_owned(), None, now);
         for instance in mounted {
             self.found.mounts.entry(instance.clone()).or_default();
-            self.spawn(root.join(instance.to_string()), Some(instance), now)?;
+            spawned = spawned.and(self.spawn(root.join(instance.to_string()), Some(instance), now));
         }
-        self.spawn(root.to_owned(), None, now)
+        self.log.check(Step::Probe, spawned);
     }
 
     fn spawn(&mut self, directory: PathBuf, mount: Option<InstanceId>, now: Instant) -> io::Result<()> {
@@ -124,9 +127,8 @@ impl Prober {
             false if published.has_fault() => run_dir::remove(&self.run_dir.file_systems()),
             _ => return,
         };
-        match written {
-            Ok(()) => eprintln!("blixard guest monitor: the file systems of the volumes are now {:?}", self.found),
-            Err(error) => eprintln!("blixard guest monitor: {}", error_chain(&error)),
+        if self.log.check(Step::RecordDiskFaults, written).is_some() {
+            eprintln!("blixard guest monitor: the file systems of the volumes are now {:?}", self.found);
         }
         notify_agent();
     }

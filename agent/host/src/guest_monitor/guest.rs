@@ -1,31 +1,29 @@
-//! Watches one run of one guest, on a thread of its own, so that a hung QEMU or file system delays no other guest.
+//! Monitors one run of one guest, on a thread of its own, so that a hung QEMU or file system delays no other guest.
+//!
+//! A poll gathers facts, computes what to change, and applies that. Each [`Step`] has its own result, and is skipped
+//! only if a fact that it needs is missing. Its records then stay as they are.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use blixard_core::manifest::DiskLimits;
-use blixard_core::types::InstanceId;
 use blixard_core::unit::DiskIo;
-use blixard_core::untrusted::abbreviate;
-use blixard_sys::{boot_time, error_chain};
 use rustix::process::Pid;
-use serde::Serialize;
 use serde_json::json;
 
-use super::guest_io::{self, IoRecord};
+use super::disks::{self, DiskHistory};
+use super::guest_io::{self, Limiter};
 use super::image::ImageWatch;
 use super::qemu::{self, Cause};
-use super::{DiskError, DiskFull, GuestFaults, notify_agent};
+use super::steps::{Step, StepLog};
+use super::{GuestFaults, notify_agent};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::processes_of;
-use crate::files::probe::{Condition, probe};
-use crate::files::space::{HOST_RESERVE_BYTES, Space};
 use crate::hypervisor::ControlSocket;
 use crate::hypervisor::holds::{Hold, Holds};
-use crate::hypervisor::qmp::{Monitor, MonitorError};
+use crate::hypervisor::qmp::Monitor;
 use crate::process::oldest;
-use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::run_dir::{InstalledVm, RunDir};
 use crate::runner::Runner;
 use crate::runner::script::qemu::has_writable_disk;
 
@@ -37,12 +35,6 @@ const POLLS_PER_COUNT: u64 = 5;
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a runner may take to start a QEMU with a monitor. It creates its volumes first.
 const QEMU_START_TIMEOUT: Duration = Duration::from_secs(600);
-/// The minimum time between two resumes doubles from the first value to the second.
-const MIN_RESUME_DELAY: Duration = Duration::from_secs(4);
-const MAX_RESUME_DELAY: Duration = Duration::from_secs(32);
-/// Maximum length of an image's path in a record.
-const MAX_PATH_CHARS: usize = 300;
-pub(super) const MAX_ERROR_BYTES: usize = 300;
 
 /// Watches the current run of a VM until it exits. Returns early if there is nothing to watch.
 pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
@@ -51,24 +43,13 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
         && let Some(control) = wait_for_qemu(installed, main)
     {
         let ids = AccountIds::lookup(&installed.account, Some(KVM_GROUP));
-        match ids.and_then(|ids| ids.join_groups().map(|()| ids)) {
-            Ok(ids) => {
-                let guest = Guest {
-                    run_dir,
-                    installed,
-                    ids,
-                    control,
-                    backoff: ResumeBackoff::default(),
-                    has_retried: false,
-                    retried_requests: 0,
-                    failed_image: None,
-                    limits: None,
-                    limit_error: None,
-                    image: ImageWatch::new(Runner::of(&installed.unit.runner)),
-                };
-                guest.poll_while(main);
+        let mut guest = Guest::new(run_dir, installed);
+        if let Some(ids) = guest.log.check(Step::SwitchUser, ids.and_then(|ids| ids.join_groups().map(|()| ids))) {
+            let access = Access { ids, control };
+            for round in (0..).take_while(|_| processes_of(id).contains(&main)) {
+                guest.poll(&access, round);
+                thread::sleep(POLL_INTERVAL);
             }
-            Err(error) => eprintln!("blixard guest monitor: cannot watch the disks of {id}: {}", error_chain(&error)),
         }
     }
     let _ = fs::remove_file(run_dir.vm_disk_io(id));
@@ -100,257 +81,165 @@ fn wait_for_qemu(installed: &InstalledVm, main: Pid) -> Option<ControlSocket> {
     }
 }
 
-struct Guest<'a> {
-    run_dir: &'a RunDir,
-    installed: &'a InstalledVm,
-    /// The runner chooses the paths of the monitor and the images, so they are accessed as the VM user.
+/// The runner chooses the paths of QEMU's socket and of the images, so they are accessed as the VM user.
+struct Access {
     ids: AccountIds,
     control: ControlSocket,
-    backoff: ResumeBackoff,
-    /// Whether the writes of the current pause have been retried although there was space.
-    has_retried: bool,
-    /// The number of failed requests for which QEMU has paused the guest. Some devices count those too.
-    retried_requests: u64,
-    /// An image whose errors the guest has seen.
-    failed_image: Option<String>,
-    /// The limits that QEMU is known to enforce.
-    limits: Option<DiskLimits>,
-    limit_error: Option<String>,
-    image: ImageWatch,
 }
 
-/// An image whose writes QEMU holds back.
-struct Stall {
-    record: DiskFull,
-    is_full: bool,
-    has_space: bool,
-}
-
-impl Guest<'_> {
-    fn poll_while(mut self, main: Pid) {
-        let id = &self.installed.unit.instance;
-        for round in (0_u64..).take_while(|_| processes_of(id).contains(&main)) {
-            // A poll fails while QEMU starts, exits, hangs or serves another client. The records then stay as they are.
-            if let Ok(faults) = self.poll(round.is_multiple_of(POLLS_PER_COUNT)) {
-                record(self.run_dir, id, &faults);
-                if faults.pause().is_none() {
-                    _ = self.ids.with_user(|| self.image.examine_files(&self.installed.work_dir));
-                }
-                self.image.record(self.run_dir, id);
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-    }
-
+impl Access {
     fn connect(&self) -> io::Result<Monitor> {
         self.ids.with_user(|| self.control.monitor(MONITOR_TIMEOUT)).map_err(io::Error::other)?
     }
+}
 
-    /// Returns the guest's faults, and resumes it if its writes may succeed. Only the next poll shows whether they did.
-    fn poll(&mut self, counts_failures: bool) -> io::Result<GuestFaults> {
-        let mut monitor = self.connect()?;
+/// What QEMU has reported in one poll. A fact is missing if its query has failed or was not due.
+struct Facts {
+    stalled: Option<Vec<(PathBuf, Cause)>>,
+    counters: Option<DiskIo>,
+}
+
+struct Guest<'a> {
+    run_dir: &'a RunDir,
+    installed: &'a InstalledVm,
+    log: StepLog,
+    disks: DiskHistory,
+    limiter: Limiter,
+    image: ImageWatch,
+}
+
+impl<'a> Guest<'a> {
+    fn new(run_dir: &'a RunDir, installed: &'a InstalledVm) -> Self {
+        Self {
+            run_dir,
+            installed,
+            log: StepLog::new(installed.unit.instance.to_string()),
+            disks: DiskHistory::default(),
+            limiter: Limiter::default(),
+            image: ImageWatch::new(Runner::of(&installed.unit.runner)),
+        }
+    }
+
+    fn poll(&mut self, access: &Access, round: u64) {
+        let Some(mut monitor) = self.log.check(Step::Connect, access.connect()) else { return };
+        let facts = self.gather(&mut monitor, round);
+        self.apply(&mut monitor, &facts);
+        // The remaining steps access file systems, which may hang.
+        drop(monitor);
+        if let Some(stalled) = &facts.stalled {
+            self.handle_stalls(access, stalled);
+        }
+        self.check_images(access);
+    }
+
+    fn gather(&mut self, monitor: &mut Monitor, round: u64) -> Facts {
+        self.log.check(Step::QueryHardware, self.image.query_hardware(monitor));
+        let stalled = self.log.check(Step::FindStalls, qemu::stalled_images(monitor));
+        let is_stalled = stalled.as_ref().is_some_and(|images| !images.is_empty());
+        if is_stalled {
+            self.disks.note_stall();
+        }
+        let statistics = if is_stalled || round.is_multiple_of(POLLS_PER_COUNT) {
+            self.log.check(Step::CountIo, monitor.execute("query-blockstats", &json!({})))
+        } else {
+            None
+        };
+        // The requests of an unnoticed stall would pass for errors that the guest has seen.
+        if stalled.is_some()
+            && let Some(statistics) = &statistics
+            && let Some(failures) = self.log.check(Step::CountFailures, qemu::failed_requests(monitor, statistics))
+        {
+            self.disks.note_failures(&self.installed.work_dir, failures);
+        }
+        Facts { stalled, counters: statistics.as_ref().map(guest_io::counters) }
+    }
+
+    /// Updates the guest's sleep states, devices and limits, and records its IO.
+    fn apply(&mut self, monitor: &mut Monitor, facts: &Facts) {
         let id = &self.installed.unit.instance;
-        if Holds::of(self.run_dir, id).wake_unless_held(&mut monitor)? {
+        if self.log.check(Step::Wake, Holds::of(self.run_dir, id).wake_unless_held(monitor)) == Some(true) {
             eprintln!("blixard guest monitor: {id} had suspended itself, and was woken; disable sleep in the guest");
         }
-        let stalled = qemu::stalled_images(&mut monitor).map_err(io::Error::other)?;
+        self.log.check(Step::WithdrawSleep, self.image.withdraw_sleep(monitor));
+        self.log.check(Step::AttachUsb, self.image.attach_usb(monitor));
         // A change of the limits waits for the requests in flight.
-        if stalled.is_empty() {
-            self.apply_limits(&mut monitor).map_err(io::Error::other)?;
-            self.image.update_hardware(&mut monitor).map_err(io::Error::other)?;
+        if facts.stalled.as_ref().is_some_and(Vec::is_empty) {
+            let limited = self.apply_limits(monitor);
+            self.log.check(Step::Limit, limited);
         }
-        let mut failures = None;
-        if counts_failures || !stalled.is_empty() {
-            let statistics = monitor.execute("query-blockstats", &json!({})).map_err(io::Error::other)?;
-            failures = qemu::failed_requests(&mut monitor, &statistics).map_err(io::Error::other)?;
-            self.record_io(guest_io::counters(&statistics));
+        if let Some(counters) = facts.counters {
+            self.log.check(Step::RecordIo, self.run_dir.vm_disk_io(id).write(&self.limiter.io_record(counters)));
         }
-        // A file system may hang.
-        drop(monitor);
-        let work_dir = &self.installed.work_dir;
-        match failures {
-            Some((_, count)) if !stalled.is_empty() => self.retried_requests = count,
-            Some((image, count)) if count > self.retried_requests => {
-                self.failed_image = Some(printable(&work_dir.join(image)));
-            }
-            _ => {}
-        }
-        let error = self.failed_image.clone().map(|image| DiskError { image, is_paused: false });
-        let examine_all = || {
-            let stalls = stalled.iter().map(|(image, cause)| examine(&work_dir.join(image), *cause));
-            stalls.min_by_key(|stall| stall.has_space)
-        };
-        let Some(stall) = self.ids.with_user(examine_all).map_err(io::Error::other)? else {
-            self.has_retried = false;
-            return Ok(GuestFaults { full: None, error });
-        };
-        self.has_retried &= !stall.is_full;
-        let faults = if stall.is_full {
-            GuestFaults { full: Some(stall.record), error }
-        } else if self.has_retried {
-            GuestFaults { full: None, error: Some(DiskError { image: stall.record.image, is_paused: true }) }
-        } else {
-            // One error may be transient, or that of a quota which has been raised since.
-            GuestFaults::read(self.run_dir, &self.installed.unit.instance)
-        };
-        if stall.has_space && self.backoff.is_due(Instant::now()) && self.resume()? {
-            self.has_retried = !stall.is_full;
-        }
-        Ok(faults)
     }
 
-    /// Applies the installed limits if they have changed. A failure is retried at the next poll.
-    fn apply_limits(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
-        let installed = self.run_dir.vm(&self.installed.unit.instance).read().ok().flatten();
-        let limits = installed.map(|installed| installed.unit.disk_limits);
-        let Some(limits) = limits.filter(|limits| self.limits != Some(*limits)) else { return Ok(()) };
-        self.limits = None;
-        match guest_io::set_limits(monitor, limits) {
-            Ok(()) => {
-                self.limits = Some(limits);
-                self.limit_error = None;
-            }
-            Err(error @ MonitorError::Refused { .. }) => {
-                self.limit_error = Some(abbreviate(&error.to_string(), MAX_ERROR_BYTES));
-            }
-            Err(error @ MonitorError::Unreachable { .. }) => return Err(error),
-        }
-        Ok(())
+    /// Applies the limits that are installed now, which may have changed since the start.
+    fn apply_limits(&mut self, monitor: &mut Monitor) -> io::Result<()> {
+        let installed = self.run_dir.vm(&self.installed.unit.instance).read().map_err(io::Error::other)?;
+        let Some(installed) = installed else { return Ok(()) };
+        self.limiter.apply(monitor, installed.unit.disk_limits).map_err(io::Error::other)
     }
 
-    fn record_io(&self, counters: DiskIo) {
-        let record = IoRecord { at_ns: boot_time::now().0, counters, limit_error: self.limit_error.clone() };
-        if let Err(error) = self.run_dir.vm_disk_io(&self.installed.unit.instance).write(&record) {
-            eprintln!("blixard guest monitor: {}", error_chain(&error));
+    /// Records the guest's faults, and resumes it if its writes may succeed. Only the next poll shows whether they did.
+    fn handle_stalls(&mut self, access: &Access, stalled: &[(PathBuf, Cause)]) {
+        let examined = access.ids.with_user(|| disks::worst_stall(&self.installed.work_dir, stalled));
+        let Some(stall) = self.log.check(Step::ExamineStalls, examined) else { return };
+        let faults = self.disks.assess(stall.as_ref());
+        if let Some(stall) = stall.filter(|stall| self.disks.should_resume(stall, Instant::now())) {
+            let resumed = self.resume(access);
+            if self.log.check(Step::Resume, resumed) == Some(true) {
+                self.disks.note_resume(&stall, Instant::now());
+            }
+        }
+        if let Some(faults) = faults {
+            self.log.check(Step::RecordDiskFaults, faults.record(self.run_dir, &self.installed.unit.instance));
         }
     }
 
     /// Makes QEMU retry the writes, unless the guest must stay paused. Returns whether it has.
-    fn resume(&mut self) -> io::Result<bool> {
-        let mut monitor = self.connect()?;
+    fn resume(&self, access: &Access) -> io::Result<bool> {
+        let mut monitor = access.connect()?;
         let is_stalled = !qemu::stalled_images(&mut monitor).map_err(io::Error::other)?.is_empty();
         let holds = Holds::of(self.run_dir, &self.installed.unit.instance);
-        let is_resumed = is_stalled && !holds.awaits_relay() && holds.release(Hold::Disk, &mut monitor)?;
-        if is_resumed {
-            self.backoff.record(Instant::now());
+        Ok(is_stalled && !holds.awaits_relay() && holds.release(Hold::Disk, &mut monitor)?)
+    }
+
+    fn check_images(&mut self, access: &Access) {
+        let id = &self.installed.unit.instance;
+        if GuestFaults::read(self.run_dir, id).pause().is_none() {
+            let examined = access.ids.with_user(|| self.image.examine_files(&self.installed.work_dir));
+            self.log.check(Step::ExamineImages, examined);
         }
-        Ok(is_resumed)
-    }
-}
-
-/// Updates the records of a guest, and notifies the agent of a change.
-fn record(run_dir: &RunDir, id: &InstanceId, faults: &GuestFaults) {
-    fn store(path: &Path, record: Option<&impl Serialize>) -> Result<(), run_dir::FileError> {
-        record.map_or_else(|| run_dir::remove(path), |record| run_dir::write(path, record))
-    }
-    let before = GuestFaults::read(run_dir, id);
-    if before == *faults {
-        return;
-    }
-    match faults {
-        GuestFaults { full: Some(full), .. } => {
-            eprintln!("blixard guest monitor: {id} is paused: no space left for {}", full.image);
-        }
-        GuestFaults { error: Some(error), .. } => {
-            eprintln!("blixard guest monitor: {id} has IO errors on {}", error.image)
-        }
-        _ => eprintln!("blixard guest monitor: {id} no longer waits for its disk"),
-    }
-    let has_resumed = before.pause().is_some() && faults.pause().is_none();
-    let results = [
-        if has_resumed { run_dir.vm_clock_behind(id).write(&()) } else { Ok(()) },
-        store(&run_dir.vm_disk_error(id), faults.error.as_ref()),
-        store(&run_dir.vm_disk_full(id), faults.full.as_ref()),
-    ];
-    for error in results.into_iter().filter_map(Result::err) {
-        eprintln!("blixard guest monitor: {}", error_chain(&error));
-    }
-    notify_agent();
-}
-
-/// Finds out whether the writes to an image fail for lack of space. QEMU takes an exceeded quota for an IO error.
-fn examine(image: &Path, cause: Cause) -> Stall {
-    let (has_space, record) = space_for(image);
-    if cause == Cause::NoSpace {
-        return Stall { record, is_full: true, has_space };
-    }
-    let real = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
-    let is_full = match probe(real.parent().unwrap_or(&real), record.required_bytes) {
-        Condition::Full => true,
-        Condition::Working => !has_space,
-        Condition::Failed(_) | Condition::Hanging => false,
-    };
-    Stall { record, is_full, has_space: !is_full }
-}
-
-fn printable(path: &Path) -> String {
-    let printable = |character: char| if character.is_control() { '?' } else { character };
-    path.to_string_lossy().chars().map(printable).take(MAX_PATH_CHARS).collect()
-}
-
-/// Returns whether the file system of an image has enough space for a resume. If that is unknown, a resume finds out.
-fn space_for(image: &Path) -> (bool, DiskFull) {
-    let real = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
-    let (free_bytes, required_bytes) = Space::of(&real)
-        .map_or((u64::MAX, HOST_RESERVE_BYTES), |space| (space.free_bytes, required_bytes(space.bytes)));
-    (free_bytes >= required_bytes, DiskFull { image: printable(&real), required_bytes })
-}
-
-/// Returns the free space at which a guest is resumed. With less, it would soon be paused again.
-fn required_bytes(file_system_bytes: u64) -> u64 {
-    HOST_RESERVE_BYTES.min(file_system_bytes / 8)
-}
-
-/// Spaces out the resumes of a guest whose writes fail although the file system reports free space, as on a thin pool.
-#[derive(Default)]
-struct ResumeBackoff {
-    /// The time of the last resume, and the delay before the next.
-    last: Option<(Instant, Duration)>,
-}
-
-impl ResumeBackoff {
-    fn is_due(&self, now: Instant) -> bool {
-        self.last.is_none_or(|(at, delay)| now >= at + delay)
-    }
-
-    fn record(&mut self, now: Instant) {
-        let recent = self.last.filter(|(at, _)| now < *at + MAX_RESUME_DELAY * 2);
-        self.last = Some((now, recent.map_or(MIN_RESUME_DELAY, |(_, delay)| MAX_RESUME_DELAY.min(delay * 2))));
+        self.log.check(Step::RecordImageFaults, self.image.record(self.run_dir, id));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hypervisor::qmp::tests::scripted;
+    use crate::launcher::tests::unit;
+    use crate::run_dir::Account;
 
     #[test]
-    fn failing_resumes_back_off_and_a_later_incident_starts_afresh() {
-        let mut backoff = ResumeBackoff::default();
-        let start = Instant::now();
-        let mut resumed = Vec::new();
-        for second in (0..100).chain(300..305) {
-            let now = start + Duration::from_secs(second);
-            if backoff.is_due(now) {
-                backoff.record(now);
-                resumed.push(second);
-            }
-        }
-        assert_eq!(resumed, [0, 4, 12, 28, 60, 92, 300, 304]);
-    }
-
-    #[test]
-    fn a_small_file_system_requires_less_space() {
-        assert_eq!([1 << 40, 8 << 20, 0].map(required_bytes), [16 << 20, 1 << 20, 0]);
-    }
-
-    #[test]
-    fn an_image_is_named_by_its_printable_real_path() {
+    fn a_failed_step_does_not_skip_the_others() {
         let dir = tempfile::tempdir().unwrap();
-        let link = dir.path().join("data.img");
-        let target = dir.path().join("other\n.img");
-        std::os::unix::fs::symlink(&target, &link).unwrap();
-        assert!(space_for(&link).0, "the space of a missing image is unknown");
-        fs::write(target, "").unwrap();
-        assert!(space_for(&link).1.image.ends_with("/other?.img"));
+        let run_dir = RunDir::new(dir.path());
+        let account = Account { user: "nobody".into(), group: "nogroup".into() };
+        let installed = InstalledVm { unit: unit("web-0"), account, bridge: None, work_dir: dir.path().into() };
+        let id = &installed.unit.instance;
+        run_dir.vm(id).write(&installed).unwrap();
+        let (mut monitor, _qemu) = scripted(&[
+            json!({ "status": "suspended" }),
+            json!([{ "stats": { "rd_bytes": 7 } }]),
+            json!({ "status": "suspended" }),
+            json!({ "error": { "desc": "no wake-up" } }),
+            json!({ "error": { "desc": "no limits" } }),
+        ]);
+        let mut guest = Guest::new(&run_dir, &installed);
+        let facts = guest.gather(&mut monitor, 0);
+        guest.apply(&mut monitor, &facts);
+        let record = run_dir.vm_disk_io(id).read().unwrap().unwrap();
+        assert_eq!(record.counters.read_bytes, 7);
+        assert_eq!(record.limit_error.unwrap(), "QEMU rejected query-block: no limits");
     }
 }

@@ -3,9 +3,11 @@
 use blixard_core::manifest::DiskLimits;
 use blixard_core::types::InstanceId;
 use blixard_core::unit::DiskIo;
+use blixard_sys::boot_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::printable_error;
 use crate::hypervisor::qmp::{Monitor, MonitorError, all};
 use crate::run_dir::RunDir;
 
@@ -41,8 +43,36 @@ pub(super) fn counters(statistics: &Value) -> DiskIo {
     all(statistics).map(of_device).sum()
 }
 
+/// Keeps the limits in QEMU equal to the declared ones.
+#[derive(Default)]
+pub(super) struct Limiter {
+    /// The limits that QEMU is known to enforce.
+    enforced: Option<DiskLimits>,
+    refusal: Option<String>,
+}
+
+impl Limiter {
+    pub fn apply(&mut self, monitor: &mut Monitor, limits: DiskLimits) -> Result<(), MonitorError> {
+        if self.enforced == Some(limits) {
+            return Ok(());
+        }
+        let result = set_limits(monitor, limits);
+        self.enforced = result.is_ok().then_some(limits);
+        match &result {
+            Ok(()) => self.refusal = None,
+            Err(error @ MonitorError::Refused { .. }) => self.refusal = Some(printable_error(&error.to_string())),
+            Err(MonitorError::Unreachable { .. }) => {}
+        }
+        result
+    }
+
+    pub fn io_record(&self, counters: DiskIo) -> IoRecord {
+        IoRecord { at_ns: boot_time::now().0, counters, limit_error: self.refusal.clone() }
+    }
+}
+
 /// Sets the limits of all writable disks. Without `limits`, it keeps those that the runner has set itself.
-pub(super) fn set_limits(monitor: &mut Monitor, limits: DiskLimits) -> Result<(), MonitorError> {
+fn set_limits(monitor: &mut Monitor, limits: DiskLimits) -> Result<(), MonitorError> {
     let disks = monitor.execute("query-block", &json!({}))?;
     for arguments in throttle_commands(&disks, limits) {
         monitor.execute("block_set_io_throttle", &arguments)?;

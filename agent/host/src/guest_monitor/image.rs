@@ -6,26 +6,22 @@ use std::path::Path;
 
 use blixard_core::limits;
 use blixard_core::types::{InstanceId, UsbSelector};
-use blixard_core::untrusted::abbreviate;
-use blixard_sys::{error_chain, input};
+use blixard_sys::input;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::guest::MAX_ERROR_BYTES;
+use super::hardware::{self, BootHardware};
+use super::printable_error;
 use crate::files::pinned::Pinned;
 use crate::guest::usb;
 use crate::guest::user_data::{self, Defect};
 use crate::hypervisor::qmp::{Monitor, MonitorError};
-use crate::import::boot::{Firmware, Hardware, Layout, Mismatch};
-use crate::import::{BOOT_DISK, FIRMWARE_VARIABLES};
-use crate::run_dir::RunDir;
+use crate::import::boot::{Layout, Mismatch, image_disks};
+use crate::run_dir::{FileError, RunDir};
 use crate::runner::Runner;
-use crate::runner::declared_volumes::find;
+use crate::runner::declared_volumes::DeclaredVolume;
 use crate::runner::script::qemu::SLEEP_PROPERTIES;
 use crate::shell::word;
-
-/// With these in `image.extraArgs`, the options do not describe how the guest boots. `modules/cluster/images.nix` has them too.
-const BOOT_OVERRIDES: [&str; 3] = [" -kernel ", " -bios ", ".logical_block_size"];
 
 /// All strings are printable text.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,9 +39,10 @@ pub fn faults(run_dir: &RunDir, instance: &InstanceId) -> Vec<ImageFault> {
 pub(super) struct ImageWatch {
     /// Present until the user data has been examined.
     runner: Option<Runner>,
-    /// The disks that have not matched their hardware yet. An installer may still change them.
-    disks: Vec<(String, Hardware)>,
-    has_cdrom: bool,
+    /// The disks whose hardware QEMU has yet to report.
+    unqueried: Vec<DeclaredVolume>,
+    /// Has only the disks that have not matched their hardware yet. An installer may still change them.
+    boot: BootHardware,
     may_sleep: bool,
     usb_devices: Vec<UsbSelector>,
     of_disks: Vec<ImageFault>,
@@ -56,8 +53,8 @@ pub(super) struct ImageWatch {
 impl ImageWatch {
     pub fn new(runner: Runner) -> Self {
         Self {
-            disks: declared_disks(&runner),
-            has_cdrom: runner.script().contains("drive=cdrom"),
+            unqueried: image_disks(&runner),
+            boot: BootHardware::default(),
             may_sleep: runner.qemu_script().is_some_and(|script| script.sleepless_chipset().is_some()),
             usb_devices: runner.usb_devices(),
             runner: Some(runner),
@@ -67,11 +64,23 @@ impl ImageWatch {
         }
     }
 
-    pub fn update_hardware(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
+    pub fn query_hardware(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
+        if !self.unqueried.is_empty() {
+            self.boot = hardware::query(monitor, &self.unqueried)?;
+            self.unqueried.clear();
+        }
+        Ok(())
+    }
+
+    pub fn withdraw_sleep(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
         if self.may_sleep {
             withdraw_sleep_states(monitor)?;
             self.may_sleep = false;
         }
+        Ok(())
+    }
+
+    pub fn attach_usb(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
         let mut faults = Vec::new();
         for (position, selector) in self.usb_devices.iter().enumerate() {
             let nodes = usb::nodes(selector);
@@ -79,7 +88,7 @@ impl ImageWatch {
             match usb::attach(monitor, position, &nodes) {
                 Ok(()) => faults.extend(nodes.is_empty().then_some(ImageFault::UsbUnplugged { device })),
                 Err(MonitorError::Refused { reason, .. }) => {
-                    faults.push(ImageFault::UsbRefused { device, reason: abbreviate(&reason, MAX_ERROR_BYTES) });
+                    faults.push(ImageFault::UsbRefused { device, reason: printable_error(&reason) });
                 }
                 Err(error) => return Err(error),
             }
@@ -94,40 +103,19 @@ impl ImageWatch {
             self.of_user_data = examine_user_data(&runner);
         }
         self.of_disks.clear();
-        self.disks.retain(|(image, hardware)| {
+        self.boot.disks.retain(|(image, hardware)| {
             let Some(layout) = layout_of(&work_dir.join(image)) else { return true };
             let mismatch =
-                layout.mismatch(*hardware).filter(|found| !(self.has_cdrom && *found == Mismatch::NoBootLoader));
+                layout.mismatch(*hardware).filter(|found| !(self.boot.has_cdrom && *found == Mismatch::NoBootLoader));
             self.of_disks.extend(mismatch.map(|mismatch| ImageFault::Disk { image: word(image), mismatch }));
             mismatch.is_some()
         });
     }
 
-    pub fn record(&self, run_dir: &RunDir, instance: &InstanceId) {
+    pub fn record(&self, run_dir: &RunDir, instance: &InstanceId) -> Result<(), FileError> {
         let found: Vec<_> = self.of_disks.iter().chain(&self.of_user_data).chain(&self.of_usb).cloned().collect();
-        if found != faults(run_dir, instance)
-            && let Err(error) = run_dir.vm_image_faults(instance).write(&found)
-        {
-            eprintln!("blixard guest monitor: {}", error_chain(&error));
-        }
+        if found == faults(run_dir, instance) { Ok(()) } else { run_dir.vm_image_faults(instance).write(&found) }
     }
-}
-
-/// Returns how the guest uses each of its disks, as far as that is known.
-pub fn declared_disks(runner: &Runner) -> Vec<(String, Hardware)> {
-    let script = runner.script();
-    if BOOT_OVERRIDES.iter().any(|argument| script.contains(argument)) {
-        return Vec::new();
-    }
-    let volumes = runner.declared_volumes().unwrap_or_default();
-    let firmware = if find(&volumes, FIRMWARE_VARIABLES).is_some() { Firmware::Uefi } else { Firmware::Bios };
-    let disks = volumes.into_iter().filter(|volume| volume.seed.is_some() && volume.image != FIRMWARE_VARIABLES);
-    disks
-        .map(|disk| {
-            let firmware = (disk.image == BOOT_DISK).then_some(firmware);
-            (disk.image, Hardware { firmware, sector_bytes: disk.sector_bytes })
-        })
-        .collect()
 }
 
 /// Returns `None` for a link, such as that to the copy of a guest that is arriving.
@@ -162,14 +150,16 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::import::BOOT_DISK;
+    use crate::import::boot::{Firmware, Hardware};
     use crate::runner::tests::TestRunner;
 
-    /// Returns the mismatches of a UEFI guest with this script, while its boot disk has boot code or not.
-    fn mismatches<const N: usize>(script: &str, has_code: [bool; N]) -> [Option<Mismatch>; N] {
-        let list = [BOOT_DISK, FIRMWARE_VARIABLES]
-            .map(|image| format!("#: volume {}\n", json!({ "image": image, "seed": {} })));
-        let runner = TestRunner::with(&[("bin/blixard-volumes", &list.concat()), ("bin/microvm-run", script)]);
+    /// Returns the mismatches of a UEFI guest, while its boot disk has boot code or not.
+    fn mismatches<const N: usize>(has_cdrom: bool, has_code: [bool; N]) -> [Option<Mismatch>; N] {
+        let runner = TestRunner::with(&[]);
         let mut watch = ImageWatch::new(runner.clone());
+        let disks = vec![(BOOT_DISK.to_owned(), Hardware { firmware: Some(Firmware::Uefi), sector_bytes: None })];
+        watch.boot = BootHardware { disks, has_cdrom };
         has_code.map(|has_code| {
             fs::write(runner.path().join(BOOT_DISK), [&[has_code.into()][..], &[0; 509], b"\x55\xaa"].concat())
                 .unwrap();
@@ -181,8 +171,10 @@ mod tests {
     #[test]
     fn a_disk_is_examined_until_the_guest_has_a_way_to_boot() {
         let needs_bios = Some(Mismatch::NeedsFirmware(Firmware::Bios));
-        assert_eq!(mismatches("", [true, false, true]), [needs_bios, Some(Mismatch::NoBootLoader), needs_bios]);
-        assert_eq!(mismatches("-device ide-cd,drive=cdrom", [true, false, true]), [needs_bios, None, None]);
-        assert_eq!(mismatches("qemu -kernel /boot/linux", [true]), [None]);
+        for (has_cdrom, expected) in
+            [(false, [needs_bios, Some(Mismatch::NoBootLoader), needs_bios]), (true, [needs_bios, None, None])]
+        {
+            assert_eq!(mismatches(has_cdrom, [true, false, true]), expected);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads what the guest monitor needs from QEMU's command line and monitor.
+//! Queries QEMU for the errors of a guest's disks.
 
 use std::path::PathBuf;
 
@@ -49,7 +49,7 @@ pub fn failed_requests(monitor: &mut Monitor, statistics: &Value) -> Result<Opti
     Ok(images.into_iter().max_by_key(|(_, count)| *count).map(|(image, _)| (image, total)))
 }
 
-fn image_of(disk: &Value) -> PathBuf {
+pub fn image_of(disk: &Value) -> PathBuf {
     image_path(disk["inserted"]["file"].as_str().unwrap_or_default())
 }
 

@@ -152,12 +152,13 @@ pub fn connect(directory: &Path, socket: &str) -> io::Result<UnixStream> {
 pub(crate) mod tests {
     use super::*;
 
-    /// Returns a monitor that gives these responses, and its other end.
+    /// Returns a monitor that gives these responses, and its other end. One with an `error` is a refusal.
     pub fn scripted(responses: &[Value]) -> (Monitor, UnixStream) {
         let (own, mut qemu) = UnixStream::pair().unwrap();
         writeln!(qemu, "{}", json!({ "QMP": {} })).unwrap();
         for response in [json!({})].iter().chain(responses) {
-            writeln!(qemu, "{}", json!({ "return": response })).unwrap();
+            let message = if response["error"].is_null() { json!({ "return": response }) } else { response.clone() };
+            writeln!(qemu, "{message}").unwrap();
         }
         (Monitor::handshake(own, "qmp".into()).unwrap(), qemu)
     }

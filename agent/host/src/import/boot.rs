@@ -10,8 +10,12 @@ use serde::{Deserialize, Serialize};
 use super::error::SourceError;
 use super::fields::{has, read_at, slice};
 use super::format::HEAD_BYTES;
-use super::{partitions, superblock};
+use super::{BOOT_DISK, FIRMWARE_VARIABLES, partitions, superblock};
+use crate::runner::Runner;
+use crate::runner::declared_volumes::{DeclaredVolume, find};
 
+/// With these in `image.extraArgs`, the options do not describe how the guest boots. `modules/cluster/images.nix` has them too.
+const BOOT_OVERRIDES: [&str; 3] = [" -kernel ", " -bios ", ".logical_block_size"];
 /// The size of an MBR's code, which the disk's identifier follows.
 const BOOT_CODE_BYTES: usize = 440;
 /// How the generic MBRs of parted and of Windows begin. They only start the active partition.
@@ -30,6 +34,25 @@ pub struct Hardware {
     pub firmware: Option<Firmware>,
     /// `None` stands for 512.
     pub sector_bytes: Option<u64>,
+}
+
+/// Returns the volumes that are the disks of a guest from a disk image.
+pub(crate) fn image_disks(runner: &Runner) -> Vec<DeclaredVolume> {
+    let mut volumes = runner.declared_volumes().unwrap_or_default();
+    volumes.retain(|volume| volume.seed.is_some() && volume.image != FIRMWARE_VARIABLES);
+    volumes
+}
+
+/// Returns how a guest will use a disk, as far as that is known while there is no QEMU to query.
+pub fn declared_hardware(runner: &Runner, image: &str) -> Option<Hardware> {
+    let script = runner.script();
+    if BOOT_OVERRIDES.iter().any(|argument| script.contains(argument)) {
+        return None;
+    }
+    let disk = image_disks(runner).into_iter().find(|disk| disk.image == image)?;
+    let volumes = runner.declared_volumes()?;
+    let firmware = if find(&volumes, FIRMWARE_VARIABLES).is_some() { Firmware::Uefi } else { Firmware::Bios };
+    Some(Hardware { firmware: (image == BOOT_DISK).then_some(firmware), sector_bytes: disk.sector_bytes })
 }
 
 /// What a firmware finds on a disk.

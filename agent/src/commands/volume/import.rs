@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
-use blixard_host::guest_monitor::image::declared_disks;
 use blixard_host::import::adopt::declaration::volume_declaration;
-use blixard_host::import::boot::{Firmware, Hardware};
+use blixard_host::import::boot::{Firmware, Hardware, declared_hardware};
 use blixard_host::import::{BOOT_DISK, ImportError, ImportRequest, Selection, prepare_import};
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::Runner;
@@ -116,7 +115,7 @@ fn hardware(shown: &proto::Instance, image: &str) -> Option<Hardware> {
     if shown.runner.is_empty() {
         return Some(Hardware { firmware: (image == BOOT_DISK).then_some(Firmware::Uefi), sector_bytes: None });
     }
-    declared_disks(&Runner::new(&shown.runner)).into_iter().find_map(|(name, used)| (name == image).then_some(used))
+    declared_hardware(&Runner::new(&shown.runner), image)
 }
 
 /// Returns an empty instance if the VM is not declared.
