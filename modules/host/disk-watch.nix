@@ -7,7 +7,7 @@ in
 {
   config = lib.mkIf cfg.enable {
     systemd.sockets.blixard-disk-watch = {
-      description = "Socket of the Blixard disk watch service";
+      description = "Socket of the Blixard guest monitor";
       wantedBy = [ "sockets.target" ];
       socketConfig = {
         ListenDatagram = "/run/blixard/disk-watch.sock";
@@ -18,7 +18,7 @@ in
     };
 
     systemd.services.blixard-disk-watch = {
-      description = "Blixard disk watch service";
+      description = "Blixard guest monitor";
       # A switch starts it for the VMs that are already running.
       wantedBy = [ "multi-user.target" ];
       requires = [ "blixard-disk-watch.socket" ];

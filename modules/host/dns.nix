@@ -35,7 +35,7 @@ let
       || lib.any (interface: interface.useDHCP == true) (lib.attrValues networking.interfaces)
     );
 
-  # The unit sees the files that the tap service writes here.
+  # The unit sees the files that the network service writes here.
   dnsFiles = "/run/blixard-dns-files";
   dnsOptions = [
     "--conf-file=${dnsFiles}/dnsmasq.conf"
@@ -62,7 +62,7 @@ in
 {
   config = lib.optionalAttrs (options ? boot) (
     lib.mkIf (cfg.enable && cfg.tunnel.enable) {
-      # The tap service starts it once the bridges exist.
+      # The network service starts it once the bridges exist.
       systemd.services.blixard-dns = {
         description = "DNS and DHCP server of Blixard's private networks";
         # At shutdown, guests resolve names until they have left.

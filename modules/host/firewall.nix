@@ -25,13 +25,13 @@ let
     || config.services.k3s.enable
     || config.services.rke2.enable;
 
-  # The tap service's own table filters these.
+  # The network service's own table filters these.
   ofPrivateNetworks = optionalString cfg.tunnel.enable ''
     -A blixard-forward -i bx-+ -j ACCEPT
     -A blixard-forward -o bx-+ -j ACCEPT
   '';
 
-  # A published port may lead from any interface to a bridge. The tap service's translation decides what passes.
+  # A published port may lead from any interface to a bridge. The network service's translation decides what passes.
   ofServices = optionalString (cfg.rendered.services != { }) (
     forEachBridge (bridge: ''
       -A blixard-forward -o ${bridge} -m conntrack --ctstate DNAT -j ACCEPT

@@ -1,6 +1,6 @@
 # A host's part in services: it refuses ports and floating addresses that would not work here.
 #
-# The NixOS firewall needs no open port for them, because it forwards whatever the tap service has translated.
+# The NixOS firewall needs no open port for them, because it forwards whatever the network service has translated.
 {
   config,
   lib,
@@ -68,7 +68,7 @@ in
         message = "services.blixard on ${config.networking.hostName}: ${text}";
       }) (lib.concatLists (lib.mapAttrsToList ofService cfg.rendered.services));
 
-      # An address does not expire while the host sleeps. Once the fence has stopped, the tap service does not add it again.
+      # An address does not expire while the host sleeps. Once the fence has stopped, the network service does not add it again.
       systemd.services.blixard-release-addresses = {
         description = "Release of Blixard's floating addresses before the host sleeps";
         wantedBy = [ "sleep.target" ];

@@ -1,6 +1,6 @@
 # A host's part in private networks: its tunnel and its firewall. dns.nix has their DNS and DHCP server.
 #
-# The tap service creates the links and their rules. Nothing here depends on a network's name, so a new network needs no switch.
+# The network service creates the links and their rules. Nothing here depends on a network's name, so a new network needs no switch.
 {
   config,
   lib,

@@ -27,7 +27,7 @@ keys = [host.succeed("wg genkey | tee /run/plain.key | wg pubkey").strip() for h
 for own, (host, guest) in enumerate(zip(hosts, guests, strict=True)):
     other = 1 - own
     (ip,) = wait_for_state(alpha, f"{guest.name}-0", "running")["addresses"]
-    # The tap service attaches and filters any link of this name.
+    # The network service attaches and filters any link of this name.
     host.succeed(f"ip link delete vm-{guest.name}")
     add_guest(host, "private", f"vm-{guest.name}", ip, f"address {guest.mac} mtu 1370")
     add_guest(host, "plain", "routed", f"10.90.{own}.2", "mtu 1420")

@@ -10,7 +10,7 @@ from machine import Machine
 from manifests import MANIFEST, amend
 from store import add_changed_runner, mac
 
-# The machine's kernel may lack WireGuard. The tap service adopts a link that exists.
+# The machine's kernel may lack WireGuard. The network service adopts a link that exists.
 WIREGUARD = """[Service]
 Type=forking
 ExecStartPre=/usr/sbin/sysctl -q net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=1

@@ -3,7 +3,7 @@
 //! docs/design/services.md has the reasons. The invariants are:
 //!
 //! 1. A host sends a new connection only to a replica that is ready in its directory, and refuses it if none is.
-//!    While no replica is known to be ready and reachable, those count that have not failed a check, stopped or been fenced.
+//!    While no replica is known to be ready and reachable, those count that last were, or else those that are paused.
 //! 2. A change of the ready replicas moves no open TCP connection.
 //! 3. A voluntary stop waits until all hosts that are reachable or have a lease have applied it, for a bounded time,
 //!    and then for open requests.
@@ -73,7 +73,7 @@ pub struct StopDelay {
     pub leave_seconds: u16,
 }
 
-/// What a host registers while its tap service is applying services.
+/// What a host registers while its network service is applying services.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ServiceReport {
     /// The replicas to which the host no longer sends new connections.

@@ -1,4 +1,4 @@
-//! The agent's part in guests' networks: it passes the [`Directory`] to the tap service, probes the tunnel, and reports
+//! The agent's part in guests' networks: it passes the [`Directory`] to the network service, probes the tunnel, and reports
 //! what both have found.
 
 mod probes;
@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 /// The least time between two directories, each of which takes a pass over all instances.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Until the tap service has applied a directory. Placements, stops and moves of floating addresses wait for that report.
+/// Until the network service has applied a directory. Placements, stops and moves of floating addresses wait for that report.
 const FAST_STATUS_INTERVAL: Duration = Duration::from_millis(20);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -43,7 +43,7 @@ pub struct Facts {
 pub struct Outputs {
     pub facts: watch::Receiver<Facts>,
     pub problems: watch::Receiver<Vec<Problem>>,
-    /// As the tap service and the launchers have it.
+    /// As the network service and the launchers have it.
     pub directory: watch::Receiver<Directory>,
 }
 
@@ -60,7 +60,7 @@ impl Facts {
 
 struct Network {
     run_dir: RunDir,
-    /// As the tap service has it.
+    /// As the network service has it.
     directory: watch::Sender<Directory>,
     /// When the last write of the directory began.
     written_at: watch::Sender<BootTime>,
@@ -127,7 +127,7 @@ pub fn spawn(
     outputs
 }
 
-/// Makes the tap service of a removed host delete its networks and floating addresses.
+/// Makes the network service of a removed host delete its networks and floating addresses.
 pub fn leave(run_dir: &RunDir) {
     let previous = exchange::directory(run_dir).ok().flatten().unwrap_or_default();
     let mut directory = Directory::default();
@@ -156,10 +156,10 @@ fn firewall_report(status: &Status, error: Option<&str>) -> Option<Box<FirewallR
 
 fn service_report(status: &Status, now: BootTime) -> Option<Box<ServiceReport>> {
     let mut report = status.services.clone()?;
-    // An address expires without the tap service, or stays.
+    // An address expires without the network service, or stays.
     report.held.retain(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     if status.is_expired(now) {
-        // The kernel continues to forward, so stops still wait for this host. Only the tap service could move an address.
+        // The kernel continues to forward, so stops still wait for this host. Only the network service could move an address.
         report.attached.clone_from(&report.held);
         report.released.clear();
     }
@@ -198,7 +198,7 @@ impl Network {
                 self.firewall_write_error.send_replace(error.clone().filter(|_| directory.firewalls.is_used));
                 is_written = error.is_none();
                 if let Some(error) = error {
-                    tracing::warn!(error, "cannot pass the networks to the tap service");
+                    tracing::warn!(error, "cannot pass the networks to the network service");
                     sleep(exchange::POLL_INTERVAL).await;
                     continue;
                 }

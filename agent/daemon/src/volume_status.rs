@@ -170,7 +170,7 @@ fn report(host: &str, run_dir: &RunDir, jobs: &[ObservedJob], findings: &Finding
 fn booted_runners(run_dir: &RunDir, instances: &[InstanceId]) -> Vec<proto::BootedRunner> {
     let read = |id: &InstanceId| {
         let runner = run_dir.vm_booted(id).read().ok()??;
-        Some(proto::BootedRunner { instance: id.to_string(), runner })
+        Some(proto::BootedRunner { instance: id.to_string(), runner: runner.as_str().to_owned() })
     };
     instances.iter().filter_map(read).take(MAX_ENTRIES).collect()
 }

@@ -113,7 +113,7 @@ pub enum LauncherCommand {
     Hold { name: String },
     /// End the hold of a backup (`ExecStopPost=`)
     EndHold { name: String },
-    /// Run the tap service, which keeps the taps of running VMs attached to their bridges
+    /// Run the network service, which keeps the taps of running VMs attached to their bridges
     Taps(net::service::Options),
     /// Run the console service, which serves the serial consoles of all VMs
     Consoles,

@@ -14,7 +14,7 @@ use crate::types::{Availability, Failover, NodeId, VmName};
 pub enum Unfit {
     Unreachable,
     Draining,
-    /// Its tap service has reported nothing.
+    /// Its network service has reported nothing.
     Unreported,
     /// It is not on the address's LAN, or cannot forward to the replicas.
     NotAttached,

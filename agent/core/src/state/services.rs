@@ -16,8 +16,10 @@ use crate::unit::VmUnit;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Prospect {
     Ready,
-    /// It is paused, or was ready when its host became unreachable.
+    /// It was ready when its host became unreachable.
     Unknown,
+    /// The state does not keep whether it was ready before.
+    Paused,
     /// The path to it has a fault.
     CutOff,
 }
@@ -116,7 +118,8 @@ impl State {
         match placement.health() {
             _ if placement.stopping => None,
             Health::Ready | Health::Reconfiguring if self.is_alive(placement.node) => Some(Prospect::Ready),
-            Health::Ready | Health::Reconfiguring | Health::Paused | Health::WaitingForDisk => Some(Prospect::Unknown),
+            Health::Ready | Health::Reconfiguring => Some(Prospect::Unknown),
+            Health::Paused | Health::WaitingForDisk => Some(Prospect::Paused),
             Health::Starting | Health::Unready | Health::Exited(_) | Health::Stopped => None,
         }
     }

@@ -5,10 +5,11 @@
 //! 1. A lost carrier stops and moves no instance: the host still meets the VM's needs.
 //! 2. It keeps an instance off a host only if the instance is free to choose, and another suitable host has its LANs.
 //! 3. A host forwards across a pulled cable, its own included, only if it has no other replica.
+//! 4. The disruption budget does not rely on a replica that clients are kept from.
 
 use super::{Placement, State};
 use crate::manifest::networks::DEFAULT_LAN;
-use crate::types::{Need, NodeId};
+use crate::types::{InstanceId, Need, NodeId, VmName};
 
 impl State {
     /// Returns a LAN that `node` has lost, of a VM with these needs.
@@ -20,6 +21,20 @@ impl State {
             DEFAULT_LAN => has_default_address || !needs.iter().any(|need| need.is_network() || need.lan().is_some()),
             named => needs.iter().any(|need| need.lan() == Some(named)),
         })
+    }
+
+    /// Returns the replicas whose host has lost the LAN of their service, unless no other is placed.
+    pub(crate) fn unplugged_replicas(&self, vm: &VmName) -> Vec<&InstanceId> {
+        let Some(service) = self.services().get(vm).filter(|service| !self.is_private(service)) else {
+            return Vec::new();
+        };
+        let unplugged = self.instances_of(vm).filter_map(|(id, instance)| {
+            let placement = instance.placement.as_deref()?;
+            self.is_unplugged(placement.node, placement, service.network.as_deref()).then_some(id)
+        });
+        let unplugged: Vec<_> = unplugged.collect();
+        let placed = self.instances_of(vm).filter(|(_, instance)| instance.placement.is_some()).count();
+        if unplugged.len() < placed { unplugged } else { Vec::new() }
     }
 
     /// Returns whether `node` has lost the LAN of a replica's service. If that names no `network`, any of the VM's counts.

@@ -106,7 +106,7 @@ pub enum Mutation {
     FencesReturningHosts,
     /// A floating address has no lifetime in the kernel.
     HoldsAddressForEver,
-    /// A tap service renews an address with the lease of another epoch.
+    /// A network service renews an address with the lease of another epoch.
     HoldsAddressInAnyEpoch,
     /// A host without a lease reports the release of an address.
     ReleasesAddressUnarmed,

@@ -53,7 +53,7 @@ pub async fn run(
             .and_then(|socket| socket.local_addr().ok())
             .is_none_or(|bound| bound.ip() != slot.tunnel_ip())
         {
-            // This fails until the tap service has created the tunnel, which reports its own faults.
+            // This fails until the network service has created the tunnel, which reports its own faults.
             socket = UdpSocket::bind((slot.tunnel_ip(), PROBE_PORT)).await.ok();
         }
         let Some(socket) = &socket else {

@@ -1,4 +1,4 @@
-//! The problems in the status of the tap service.
+//! The problems in the status of the network service.
 
 use blixard_core::network::Directory;
 use blixard_core::types::{NodeName, VmName};
@@ -87,7 +87,7 @@ fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
             format!("{}; or give {vm} a private network", sysctl("net.bridge.bridge-nf-call-iptables=0")),
         ),
         ServiceFault::Unresponsive(replica) => (
-            format!("the ready replica at {replica} does not respond"),
+            format!("the ready replica at {replica} does not respond, or refuses connections"),
             format!(
                 "check that the guest serves that port and opens it in its firewall; then run `blixard doctor`, and check the path from {host}"
             ),

@@ -11,7 +11,7 @@ use blixard_core::types::InstanceId;
 use blixard_core::unit::{Observed, UnitPhase};
 
 /// How long a stop waits for hosts to report that the replica has left. Such a host loses requests from then on, so this
-/// must outlast an overload, an election or a restart of its tap service.
+/// must outlast an overload, an election or a restart of its network service.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

@@ -52,20 +52,23 @@ pub fn bridge(classes: &Path, name: &str) -> Option<Bridge> {
 
 /// Returns whether a bridge or an interface has an uplink, but no carrier from it.
 pub fn is_unplugged(name: &str) -> bool {
-    has_uplink(Path::new(CLASSES), name) && !link::is_connected(name)
+    let uplinks = uplinks(Path::new(CLASSES), name);
+    !uplinks.is_empty() && (!link::is_up(name) || uplinks.iter().all(|uplink| !link::is_connected(uplink)))
 }
 
-/// An interface is its own uplink. A bridge has one if a port is not a tap.
-fn has_uplink(classes: &Path, name: &str) -> bool {
+/// An interface is its own uplink. Those of a bridge are the ports that lead neither to a VM nor to a container.
+fn uplinks(classes: &Path, name: &str) -> Vec<String> {
+    /// Those of Docker, Podman and LXC, and of systemd-nspawn.
+    const CONTAINER_PREFIXES: [&str; 2] = ["veth", "vb-"];
     let links = classes.join("net");
-    match fs::read_dir(links.join(name).join("brif")) {
-        // A tap that is being deleted has lost both files.
-        Ok(ports) => ports
-            .flatten()
-            .map(|port| links.join(port.file_name()))
-            .any(|port| !port.join("tun_flags").exists() && port.join("carrier").exists()),
-        Err(_) => links.join(name).exists(),
-    }
+    let Ok(ports) = fs::read_dir(links.join(name).join("brif")) else {
+        return links.join(name).exists().then(|| name.to_owned()).into_iter().collect();
+    };
+    let mut ports: Vec<_> = ports.flatten().filter_map(|port| port.file_name().into_string().ok()).collect();
+    ports.retain(|port| !CONTAINER_PREFIXES.iter().any(|prefix| port.starts_with(prefix)));
+    // A tap that is being deleted has lost both files.
+    ports.retain(|port| !links.join(port).join("tun_flags").exists() && links.join(port).join("carrier").exists());
+    ports
 }
 
 /// Returns the macvtap links on which the host itself has IPv6 enabled.
@@ -148,13 +151,21 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_with_only_taps_has_no_uplink_to_lose() {
+    fn a_bridge_with_only_guests_has_no_uplink_to_lose() {
         let classes = tempfile::tempdir().unwrap();
-        for path in ["lan/brif/eth0", "vms/brif/tap0", "eth0/carrier", "tap0/carrier", "tap0/tun_flags"] {
+        for path in [
+            "lan/brif/eth0",
+            "vms/brif/tap0",
+            "eth0/carrier",
+            "tap0/carrier",
+            "tap0/tun_flags",
+            "vms/brif/veth1",
+            "veth1/carrier",
+        ] {
             fs::create_dir_all(classes.path().join("net").join(path)).unwrap();
         }
-        let found = ["lan", "eth0", "vms", "missing"].map(|name| has_uplink(classes.path(), name));
-        assert_eq!(found, [true, true, false, false]);
+        let found = ["lan", "eth0", "vms", "missing"].map(|name| uplinks(classes.path(), name).concat());
+        assert_eq!(found, ["eth0", "eth0", "", ""]);
     }
 
     #[test]

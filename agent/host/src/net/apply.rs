@@ -19,6 +19,7 @@ pub mod services;
 pub mod steps;
 pub mod taps;
 mod tunnel;
+pub mod watchdog;
 
 use std::io;
 use std::process::Command;
@@ -35,6 +36,7 @@ fn run(command: &str, input: &str) -> io::Result<String> {
 }
 
 fn run_within(command: &str, input: &str, timeout: Duration) -> io::Result<String> {
+    watchdog::extend(timeout);
     let mut words = command.split(' ');
     run_tool_within(Command::new(words.next().unwrap_or_default()).args(words), input, timeout)
 }

@@ -1,4 +1,4 @@
-//! The files through which the agent and the tap service communicate. Either works while the other is down.
+//! The files through which the agent and the network service communicate. Either works while the other is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
 
-/// How often the tap service looks for what causes no event, and renews its status.
+/// How often the network service looks for what causes no event, and renews its status.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The age from which a status shows that the service is not running.
 const EXPIRY: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ pub const NOT_RUNNING: &str = "blixard-taps.service is not running, or cannot wr
 /// The instances that are disconnected from the network, each with a short reason.
 pub type TapFaults = BTreeMap<InstanceId, String>;
 
-/// What the tap service has done. Its release may differ from the agent's, so every field has a default.
+/// What the network service has done. Its release may differ from the agent's, so every field has a default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
@@ -161,7 +161,7 @@ pub fn directory(run_dir: &RunDir) -> Result<Option<Directory>, FileError> {
 }
 
 impl RunDir {
-    /// Holds a [`Directory`]. The tap service watches its folder.
+    /// Holds a [`Directory`]. The network service watches its folder.
     pub fn network_directory(&self) -> PathBuf {
         self.taps().with_file_name("network").join("directory.json")
     }

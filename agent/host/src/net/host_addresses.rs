@@ -1,6 +1,6 @@
 //! This host's own IP addresses, which the cluster must not assign to VMs.
 //!
-//! The agent may not use netlink, so the taps service publishes the addresses in the run directory.
+//! The agent may not use netlink, so the network service publishes the addresses in the run directory.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,7 +13,7 @@ use super::facts::links::{FLOATING_LABEL, is_private};
 use super::link::is_bridge;
 use crate::run_dir::{self, RunDir};
 
-/// Returns the last published addresses, or an empty set if the taps service has not run yet.
+/// Returns the last published addresses, or an empty set if the network service has not run yet.
 pub fn read(run_dir: &RunDir) -> BTreeSet<IpAddr> {
     run_dir::read(&path(run_dir)).ok().flatten().unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! The host's nftables rules, for `blixard doctor`.
 //!
-//! Listing rules requires `CAP_NET_ADMIN`, which the agent lacks. The taps service therefore writes the current listing
+//! Listing rules requires `CAP_NET_ADMIN`, which the agent lacks. The network service therefore writes the current listing
 //! to every client of a socket that only root can open. It reads no input from clients.
 
 pub mod listing;
@@ -24,7 +24,7 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns the host's ruleset as `nft list ruleset` prints it.
 ///
 /// # Errors
-/// The taps service does not respond, or cannot run `nft`.
+/// The network service does not respond, or cannot run `nft`.
 pub fn ruleset(run_dir: &RunDir) -> io::Result<String> {
     let stream = UnixStream::connect(socket(run_dir))?;
     stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;

@@ -18,16 +18,16 @@ use ruleset::{Ruleset, Table};
 use services::{ServicePlan, Silent};
 
 use super::facts::Facts;
+use super::facts::guests::{Port, Segment};
 
+/// The private networks and the services, which do not depend on the guests of this host.
 pub struct Plan {
     /// The directory without the `refused` networks.
     pub directory: Directory,
     /// The private networks that this host must not create, with the reasons.
     pub refused: BTreeMap<NetworkName, String>,
     pub links: LinkChanges,
-    pub dns: DnsPlan,
     pub services: ServicePlan,
-    /// It has every table.
     pub rulesets: BTreeMap<Table, Ruleset>,
 }
 
@@ -36,21 +36,15 @@ impl Plan {
         let refused = private::refusals(&directory, facts);
         directory.networks.retain(|name, _| !refused.contains_key(name));
         let services = ServicePlan::new(&directory, facts, silent);
-        let rulesets = Table::ALL.map(|table| {
-            let ruleset = match table {
-                Table::AntiSpoofing => antispoof::ruleset(&directory, facts),
-                Table::TapFirewalls => firewall::taps::ruleset(&directory, facts),
-                Table::TranslatedFirewalls => firewall::translated::ruleset(&directory.firewalls),
-                Table::Gateways => private::rules::ruleset(&directory),
-                Table::DirectServices => services::direct::ruleset(&directory, &facts.links),
-                Table::TranslatedServices => services::nat::ruleset(&directory, &services.frontends),
-                Table::Responses => services::responses::ruleset(&services.watched),
-            };
-            (table, ruleset)
-        });
+        let rulesets = [
+            (Table::TranslatedFirewalls, firewall::translated::ruleset(&directory.firewalls)),
+            (Table::Gateways, private::rules::ruleset(&directory)),
+            (Table::DirectServices, services::direct::ruleset(&directory, &facts.links)),
+            (Table::TranslatedServices, services::nat::ruleset(&directory, &services.frontends)),
+            (Table::Responses, services::responses::ruleset(&services.watched)),
+        ];
         Self {
             links: LinkChanges::new(&directory, &facts.links),
-            dns: DnsPlan::new(&directory, facts),
             rulesets: rulesets.into(),
             services,
             refused,
@@ -66,5 +60,30 @@ impl Plan {
             frontend.targets.clear();
         }
         self.rulesets.insert(Table::TranslatedServices, services::nat::ruleset(&self.directory, frontends));
+    }
+}
+
+/// What the taps of this host's guests need. It takes longer with each VM, so a [`Plan`] does not wait for it.
+pub struct TapPlan {
+    pub anti_spoofing: Ruleset,
+    pub firewalls: Ruleset,
+    pub dns: DnsPlan,
+    /// `br_netfilter` bridges a translated packet, so a replica's connection to its own service must leave by the port
+    /// of its arrival.
+    pub hairpin_taps: Vec<String>,
+}
+
+impl TapPlan {
+    pub fn new(Plan { directory, services, .. }: &Plan, facts: &Facts, ports: &[Port]) -> Self {
+        let hairpin_ports = ports.iter().filter(|port| {
+            services.by_vm.contains_key(&port.unit.instance.vm)
+                && matches!(&port.segment, Segment::Private(name) if facts.links.calls_netfilter(&name.bridge()))
+        });
+        Self {
+            anti_spoofing: antispoof::ruleset(directory, facts, ports),
+            firewalls: firewall::taps::ruleset(directory, facts, ports),
+            dns: DnsPlan::new(directory, facts, ports),
+            hairpin_taps: hairpin_ports.map(|port| port.tap.clone()).collect(),
+        }
     }
 }

@@ -24,22 +24,21 @@ use super::apply::garp::GarpAnnouncer;
 use super::apply::networks::Networks;
 use super::apply::nft::Tables;
 use super::apply::services::Services;
-use super::apply::steps::{StepResult, Steps};
+use super::apply::steps::Steps;
 use super::apply::taps::Attachments;
-use super::exchange::{self, ServiceFault, Status, TapFaults};
+use super::apply::watchdog;
+use super::exchange::{self, FirewallStatus, ServiceFault, Status, TapFaults};
 use super::facts::Facts;
+use super::facts::guests::Guests;
 use super::facts::links::Links;
 use super::plan::antispoof::attempts;
 use super::plan::ruleset::Table;
 use super::plan::services::Silent;
-use super::plan::{Plan, firewall};
+use super::plan::{Plan, TapPlan, firewall};
 use super::{host_addresses, host_firewall, link};
 use crate::fence::is_suspended;
 use crate::migration::held_for;
 use crate::run_dir::{self, FileError, RunDir};
-
-/// The service sets it by itself, because its unit may also run an earlier release, which sends no keep-alives.
-const WATCHDOG: NotifyState<'_> = NotifyState::WatchdogUsec(60_000_000);
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -77,7 +76,8 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
     let mut service = Service {
         run_dir,
         directory: None,
-        facts: Facts { has_tunnel: options.tunnel_port.is_some(), ..Facts::default() },
+        has_tunnel: options.tunnel_port.is_some(),
+        guests: Guests::default(),
         tables: Tables::default(),
         networks: Networks::new(run_dir, options.tunnel_port),
         services: Services::new(run_dir),
@@ -94,6 +94,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
         if let Some(job) = service.jobs.hung() {
             return Err(NetworkServiceError::Hung(job));
         }
+        watchdog::extend(exchange::POLL_INTERVAL);
         for table in events.wait(exchange::POLL_INTERVAL).map_err(NetworkServiceError::Events)? {
             service.tables.suspect(table);
         }
@@ -104,7 +105,8 @@ struct Service<'a> {
     run_dir: &'a RunDir,
     /// It stays in force if its file is deleted. Until there is one, installed firewalls stay too.
     directory: Option<Directory>,
-    facts: Facts,
+    has_tunnel: bool,
+    guests: Guests,
     tables: Tables,
     networks: Networks,
     services: Services,
@@ -124,26 +126,31 @@ impl Service<'_> {
             self.directory = Some(current);
         }
         let directory = self.directory.clone().unwrap_or_default();
-        self.facts = self.facts.gather(self.run_dir, &directory).map_err(NetworkServiceError::Facts)?;
+        let mut facts = Facts::read(&directory, self.has_tunnel).map_err(NetworkServiceError::Facts)?;
         let readings = self.jobs.counters.output();
         let silent = Silent { to_clients: readings.unresponsive.clone(), to_probes: self.jobs.probes.output() };
-        let mut plan = Plan::new(directory, &self.facts, &silent);
-
-        // What concerns other hosts' instances comes first, because the rest takes longer with each VM.
+        let mut plan = Plan::new(directory, &facts, &silent);
         let networks = self.networks.apply(&plan, &mut self.tables, &mut self.steps);
         if !plan.links.is_empty() {
             // Rules and DNS need the indexes of new links.
-            self.facts.links = Links::read().map_err(NetworkServiceError::Facts)?;
-            plan = Plan::new(plan.directory, &self.facts, &silent);
+            facts.links = Links::read().map_err(NetworkServiceError::Facts)?;
+            plan = Plan::new(plan.directory, &facts, &silent);
         }
-        self.jobs.serve_names(&plan.dns);
-        let mut status = Status { updated_at, networks, ..self.observations(&plan, &readings) };
+        let endpoint = self.networks.endpoint(self.status.endpoint);
+        let mut status = Status { updated_at, endpoint, networks, ..Status::default() };
         self.apply_services(&mut plan, &mut status);
-        self.filter_taps(&plan, status);
-        let tap_faults =
-            self.attachments.apply(&self.facts.guests.installed, &plan.services.hairpin_taps, &mut self.steps);
+
+        self.guests = Guests::read(self.run_dir, &plan.directory.firewalls, &self.guests.ports)
+            .map_err(NetworkServiceError::Facts)?;
+        let taps = TapPlan::new(&plan, &facts, &self.guests.ports);
+        self.jobs.serve_names(&taps.dns);
+        self.add_observations(&plan, readings, &mut status);
+        self.filter_taps(&taps, status);
+        let tap_faults = self.attachments.apply(&self.guests.installed, &taps.hairpin_taps, &mut self.steps);
         self.announce_guests();
-        _ = self.install("watch the responses of replicas", Table::Responses, &plan);
+
+        let watched = self.tables.sync(Table::Responses, &plan.rulesets[&Table::Responses]);
+        _ = self.steps.record("watch the responses of replicas", watched);
         self.jobs.probes.submit(plan.services.probed);
         self.jobs.counters.submit(self.tables.present());
         _ = self.steps.record("publish the host's addresses", host_addresses::publish(self.run_dir));
@@ -152,26 +159,26 @@ impl Service<'_> {
         Ok(())
     }
 
-    /// Returns the parts of the status that no later step changes.
-    fn observations(&self, plan: &Plan, readings: &Readings) -> Status {
-        let Plan { directory, .. } = plan;
-        let guests = &self.facts.guests;
-        let mut status = Status {
-            endpoint: self.networks.endpoint(self.status.endpoint),
-            dns_error: self.jobs.dnsmasq.output().filter(|_| !plan.dns.zones.is_empty()),
-            attempts: self.status.attempts.clone(),
-            connections: readings.connections.clone(),
-            firewalls: firewall::status(&directory.firewalls, &guests.installed, &readings.packets),
-            ..Status::default()
+    /// Adds what the background jobs have found to `status`.
+    fn add_observations(&self, Plan { directory, services, .. }: &Plan, readings: Readings, status: &mut Status) {
+        status.dns_error = self.jobs.dnsmasq.output();
+        if let Some(error) = self.jobs.conntrack.output() {
+            for vm in services.by_vm.keys() {
+                status.service_faults.entry(vm.clone()).or_insert_with(|| ServiceFault::Failed(error.clone()));
+            }
+        }
+        status.connections = readings.connections;
+        status.connections.retain(|vm, _| services.by_vm.contains_key(vm));
+        status.firewalls = FirewallStatus {
+            error: status.firewalls.error.take(),
+            overflowing: readings.overflowing,
+            ..firewall::status(&directory.firewalls, &self.guests.installed, &readings.packets)
         };
-        status.connections.retain(|vm, _| plan.services.by_vm.contains_key(vm));
-        status.firewalls.overflowing.clone_from(&readings.overflowing);
-        attempts::update(&mut status.attempts, &readings.forgeries, directory, &guests.ports, boot_time::now());
-        status
+        status.attempts.clone_from(&self.status.attempts);
+        attempts::update(&mut status.attempts, &readings.forgeries, directory, &self.guests.ports, boot_time::now());
     }
 
     fn apply_services(&mut self, plan: &mut Plan, status: &mut Status) {
-        self.keep_alive();
         let results = self.services.apply(plan, &status.networks, &mut self.tables, &mut self.steps);
         if results.is_translating {
             self.jobs.remove_stale_flows(plan, results.report.as_ref(), &self.tables);
@@ -179,11 +186,6 @@ impl Service<'_> {
         status.services = results.report;
         status.service_faults = results.faults;
         status.firewalls.error = results.firewall_error;
-        if let Some(error) = self.jobs.conntrack.output() {
-            for vm in plan.services.by_vm.keys() {
-                status.service_faults.entry(vm.clone()).or_insert_with(|| ServiceFault::Failed(error.clone()));
-            }
-        }
         // Stops and moves of floating addresses on other hosts wait for this report.
         if status.services != self.status.services {
             self.publish(Status { services: status.services.clone(), ..self.status.clone() });
@@ -191,14 +193,13 @@ impl Service<'_> {
     }
 
     /// Installs the rules of the taps, and publishes the completed `status`, for which launchers wait.
-    fn filter_taps(&mut self, plan: &Plan, mut status: Status) {
-        let filtered = self.install("apply the anti-spoofing rules", Table::AntiSpoofing, plan);
-        let installed = if self.directory.is_some() {
-            self.install("install the firewalls", Table::TapFirewalls, plan)
-        } else {
-            Ok(())
-        };
-        let ports = &self.facts.guests.ports;
+    fn filter_taps(&mut self, plan: &TapPlan, mut status: Status) {
+        let filtered = self.tables.sync(Table::AntiSpoofing, &plan.anti_spoofing);
+        let filtered = self.steps.record("apply the anti-spoofing rules", filtered);
+        let installed =
+            if self.directory.is_some() { self.tables.sync(Table::TapFirewalls, &plan.firewalls) } else { Ok(()) };
+        let installed = self.steps.record("install the firewalls", installed);
+        let ports = &self.guests.ports;
         if let Err(error) = installed.and(filtered.clone()) {
             // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.
             if ports.iter().any(|port| link::index(&port.tap) != Some(port.index)) {
@@ -219,20 +220,11 @@ impl Service<'_> {
     /// A guest that is on hold or suspended may be running on another host. After a resume, the agent sets the guest's
     /// clock and removes a file in the run directory, which wakes the service.
     fn announce_guests(&mut self) {
-        let mut running: Vec<&VmUnit> = self.facts.guests.installed.iter().map(|guest| &guest.unit).collect();
+        let mut running: Vec<&VmUnit> = self.guests.installed.iter().map(|guest| &guest.unit).collect();
         running.retain(|unit| held_for(self.run_dir, &unit.instance).is_none() && !is_suspended(&unit.instance));
         self.jobs.publish_names(&running);
-        let ports = self.facts.guests.ports.iter().filter(|port| running.contains(&&port.unit));
+        let ports = self.guests.ports.iter().filter(|port| running.contains(&&port.unit));
         _ = self.steps.record("announce VM addresses, so peers may use stale entries", self.announcer.sync(ports));
-    }
-
-    fn install(&mut self, step: &str, table: Table, plan: &Plan) -> StepResult {
-        self.keep_alive();
-        self.steps.record(step, self.tables.sync(table, &plan.rulesets[&table]))
-    }
-
-    fn keep_alive(&mut self) {
-        _ = self.steps.record("notify the watchdog of systemd", sd_notify::notify(&[WATCHDOG, NotifyState::Watchdog]));
     }
 
     fn publish(&mut self, status: Status) {

@@ -30,7 +30,7 @@ pub enum NotReady {
 /// Waits for the bridges, before the taps are created.
 ///
 /// # Errors
-/// The tap service has not created one in time.
+/// The network service has not created one in time.
 pub fn await_bridges(run_dir: &RunDir, taps: &Taps) -> Result<(), NotReady> {
     await_networks(run_dir, taps, |_, network, _| link::index(&network.bridge()).is_some())
 }
@@ -40,12 +40,12 @@ pub fn await_bridges(run_dir: &RunDir, taps: &Taps) -> Result<(), NotReady> {
 /// The agent starts a VM only once the directory has its firewall.
 ///
 /// # Errors
-/// The tap service has not installed them in time, or they would not cover all of the guest's traffic.
+/// The network service has not installed them in time, or they would not cover all of the guest's traffic.
 pub fn await_rules(run_dir: &RunDir, unit: &VmUnit, taps: &Taps, began: BootTime) -> Result<(), NotReady> {
     await_networks(run_dir, taps, |status, _, tap| is_filtered(status, tap))?;
     let vm = &unit.instance.vm;
     let directory = exchange::directory(run_dir).ok().flatten();
-    // The tap service keeps a directory whose file was deleted.
+    // The network service keeps a directory whose file was deleted.
     let is_known = || Status::read(run_dir).firewalls.counters.contains_key(vm);
     if !directory.map_or_else(is_known, |directory| directory.firewalls.policies.contains_key(vm)) {
         return Ok(());

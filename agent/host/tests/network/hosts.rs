@@ -9,8 +9,8 @@ use blixard_host::net::facts::Facts;
 use blixard_host::net::facts::guests::{Port, RunnerAddresses, Segment};
 use blixard_host::net::facts::links::{Address, GROUP, Link};
 use blixard_host::net::facts::routes::Route;
-use blixard_host::net::plan::Plan;
 use blixard_host::net::plan::services::Silent;
+use blixard_host::net::plan::{Plan, TapPlan};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 pub struct Host {
     pub directory: Directory,
     pub facts: Facts,
+    pub ports: Vec<Port>,
     pub silent: Silent,
 }
 
@@ -44,6 +45,10 @@ impl Host {
 
     pub fn plan(&self) -> Plan {
         Plan::new(self.directory.clone(), &self.facts, &self.silent)
+    }
+
+    pub fn tap_plan(&self) -> TapPlan {
+        TapPlan::new(&self.plan(), &self.facts, &self.ports)
     }
 
     pub fn add_link(&mut self, name: &str, link: Link, addresses: &[&str]) {
@@ -74,7 +79,7 @@ impl Host {
         let mac = format!("02:00:00:00:00:{index}");
         let is_private = self.directory.networks.contains_key(network);
         let in_runner = self.directory.firewalls.policies.get(&unit.instance.vm).map(|_| mac.clone());
-        self.facts.guests.ports.push(Port {
+        self.ports.push(Port {
             tap: format!("vm-{vm}"),
             index,
             segment: if is_private {

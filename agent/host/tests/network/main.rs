@@ -8,13 +8,22 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use blixard_host::net::plan::Plan;
+use blixard_host::net::plan::ruleset::Table;
+use hosts::Host;
+
+/// Returns the transaction of each table that has rules.
+fn tables(host: &Host) -> Vec<String> {
+    let taps = host.tap_plan();
+    let mut rulesets = host.plan().rulesets;
+    rulesets.extend([(Table::AntiSpoofing, taps.anti_spoofing), (Table::TapFirewalls, taps.firewalls)]);
+    rulesets.retain(|_, ruleset| !ruleset.is_empty());
+    rulesets.iter().map(|(table, ruleset)| ruleset.transaction(*table)).collect()
+}
 
 /// Compares the rules with a file, or rewrites that if `BLIXARD_WRITE` is set.
-fn assert_rules(plan: &Plan, file: &str) {
+fn assert_rules(host: &Host, file: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/network").join(file);
-    let present = plan.rulesets.iter().filter(|(_, ruleset)| !ruleset.is_empty());
-    let tables: Vec<_> = present.map(|(table, ruleset)| ruleset.transaction(*table)).collect();
+    let tables = tables(host);
     for table in &tables {
         let mut chains = BTreeSet::new();
         assert_eq!(table.lines().find(|line| line.starts_with("  chain ") && !chains.insert(*line)), None);
@@ -29,14 +38,14 @@ fn assert_rules(plan: &Plan, file: &str) {
 
 #[test]
 fn the_rules_of_typical_hosts_are_the_reviewed_ones() {
-    assert_rules(&hosts::lan().plan(), "lan.nft");
-    assert_rules(&hosts::private().plan(), "private.nft");
-    assert_rules(&hosts::firewalls().plan(), "firewalls.nft");
+    assert_rules(&hosts::lan(), "lan.nft");
+    assert_rules(&hosts::private(), "private.nft");
+    assert_rules(&hosts::firewalls(), "firewalls.nft");
 }
 
 #[test]
 fn a_host_without_guests_and_services_has_no_table() {
     let mut host = hosts::lan();
-    host.facts.guests.ports.clear();
-    assert_eq!(host.plan().rulesets.into_iter().find(|(_, ruleset)| !ruleset.is_empty()), None);
+    host.ports.clear();
+    assert_eq!(tables(&host), [""; 0]);
 }

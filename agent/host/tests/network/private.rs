@@ -23,8 +23,8 @@ fn a_missing_bridge_affects_only_its_own_network() {
                     address add 10.81.0.1/32 dev bx-back\n\
                     link set dev bxv676096 group 7425 mtu 1370 master bx-back up\n";
     assert_eq!(plan.links.networks.into_values().collect::<Vec<_>>(), [expected, ""]);
-    assert_eq!(plan.dns.zones.iter().map(|zone| zone.name.as_str()).collect::<Vec<_>>(), ["front"]);
-    assert_eq!(plan.dns.names, "10.80.0.2 app-0.front.internal\n10.80.0.190 web.front.internal\n");
+    assert_eq!(host.tap_plan().dns.zones.iter().map(|zone| zone.name.as_str()).collect::<Vec<_>>(), ["front"]);
+    assert_eq!(host.tap_plan().dns.names, "10.80.0.2 app-0.front.internal\n10.80.0.190 web.front.internal\n");
 }
 
 #[test]
@@ -41,8 +41,8 @@ fn only_a_new_network_is_refused_for_a_conflict_and_only_own_links_are_removed()
 #[test]
 fn a_lease_ends_when_another_guest_gets_its_address() {
     let mut host = hosts::private();
-    let earlier = host.plan().dns.leases;
-    host.facts.guests.ports[0].mac = Some("02:00:00:00:00:99".to_owned());
+    let earlier = host.tap_plan().dns.leases;
+    host.ports[0].mac = Some("02:00:00:00:00:99".to_owned());
     let ended = EndedLease { mac: [2, 0, 0, 0, 0, 0x21], ip: [10, 80, 0, 2].into(), server: [10, 80, 0, 254].into() };
-    assert_eq!(host.plan().dns.ended_leases(&earlier), [ended]);
+    assert_eq!(host.tap_plan().dns.ended_leases(&earlier), [ended]);
 }

@@ -33,7 +33,7 @@ fn a_replica_is_skipped_on_its_silent_tcp_port_while_another_responds() {
     assert_eq!(planned(&host).fault, Some(ServiceFault::Unresponsive("10.80.0.4:80".parse().unwrap())));
     assert_eq!(host.plan().services.probed.len(), 4, "skipped replicas are tried again");
     host.silent.to_probes = parse(json!(["10.80.0.3:80", "10.80.0.4:80", "10.80.0.4:443"]));
-    assert_eq!(targets(&host), [[3, 4]; 4]);
+    assert_eq!(targets(&host), [&[3, 4][..], &[3, 4], &[3], &[3, 4]]);
 }
 
 #[test]
@@ -69,9 +69,9 @@ fn only_a_replica_that_leaves_in_order_keeps_its_udp_flows() {
 #[test]
 fn only_replicas_behind_br_netfilter_get_hairpin_mode() {
     let mut host = hosts::private();
-    assert_eq!(host.plan().services.hairpin_taps, [""; 0]);
+    assert_eq!(host.tap_plan().hairpin_taps, [""; 0]);
     host.facts.links.by_name.get_mut("bx-front").unwrap().calls_netfilter = true;
-    assert_eq!(host.plan().services.hairpin_taps, ["vm-web"]);
+    assert_eq!(host.tap_plan().hairpin_taps, ["vm-web"]);
 }
 
 #[test]

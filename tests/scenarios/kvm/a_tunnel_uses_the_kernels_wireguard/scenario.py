@@ -1,4 +1,4 @@
-"""The tap service creates a WireGuard link from its sandbox, and a guest under KVM migrates on a private network."""
+"""The network service creates a WireGuard link from its sandbox, and a guest under KVM migrates on a private network."""
 
 import manifests
 from store import mac
@@ -33,7 +33,7 @@ with subtest("it migrates live"):
     assert page(first) == boot
     first.succeed(f"ping -c 1 -M do -s 1342 {GUEST}")
 
-with subtest("a restart of the tap service keeps the session, and a deleted link returns"):
+with subtest("a restart of the network service keeps the session, and a deleted link returns"):
     index = second.succeed("cat /sys/class/net/blixard0/ifindex")
     assert second.succeed("systemctl restart blixard-taps; cat /sys/class/net/blixard0/ifindex") == index
     first.succeed(f"ping -c 1 -W 2 {GUEST}")

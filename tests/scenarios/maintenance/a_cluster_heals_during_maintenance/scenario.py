@@ -26,7 +26,7 @@ COMMANDS = [
 # The command that saves the volumes → the one that returns to them
 RESTORES = {"volume snapshot mail": "volume rollback mail", "volume backup mail": "volume restore mail"}
 OUTAGES = ["power cut", "partition", "network outage"]
-KILLS = {"agent": "blixard", "relay": "blixard-relay", "tap service": "blixard-taps", "QEMU": "blixard-auto@mail-0"}
+KILLS = {"agent": "blixard", "relay": "blixard-relay", "network service": "blixard-taps", "QEMU": "blixard-auto@mail-0"}
 # True reports of the faults, which expire.
 TOLERATED = {"instance-fenced-repeatedly", "instance-crash-loop"}
 # What a fault may halt for good → the command of its hint

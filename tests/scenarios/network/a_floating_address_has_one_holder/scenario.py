@@ -104,7 +104,7 @@ with subtest("a replica reaches its own port beside br_netfilter"):
     wait_in_guest(api, "TCP:192.168.1.1:8080,connect-timeout=1", "api 10.80.0.25")
 
 with subtest("a UDP flow follows a change of its port, which restarts no VM and needs no DNS"):
-    assert gamma.succeed("systemctl show --property WatchdogUSec --value blixard-taps").strip() == "1min"
+    gamma.wait_until_succeeds("systemctl show blixard-taps | grep WatchdogUSec=45s")
     moves = len(holders.changes)
     for host in (beta, gamma):
         host.succeed("systemctl kill --signal=STOP systemd-resolved", "mkdir /run/systemd/system/blixard-dns.service.d",
@@ -207,7 +207,7 @@ with subtest("it moves before a poweroff, and a UDP flow from the new holder con
     first.start()
     wait_for_cluster(hosts)
 
-with subtest("a host releases it before it sleeps, without the tap service"):
+with subtest("a host releases it before it sleeps, without the network service"):
     second.succeed("systemctl stop blixard-taps", "systemd-run --wait -p Requires=sleep.target -p After=sleep.target true")
     assert second.name not in holders.now()
     second.succeed("systemctl start blixard-taps blixard-fence")

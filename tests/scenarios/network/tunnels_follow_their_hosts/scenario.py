@@ -30,7 +30,7 @@ def key_of(host):
     return host.succeed("wg show blixard0 public-key").strip()
 
 
-with subtest("no packet is lost while the tap services restart, the rules are flushed and the agents are down"):
+with subtest("no packet is lost while the network services restart, the rules are flushed and the agents are down"):
     start_all()
     lead_from(alpha, hosts)
     near, far = (StandIn(hosts, name, "back", host=host) for name, host in (("near", "alpha"), ("far", "gamma")))

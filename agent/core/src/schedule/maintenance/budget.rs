@@ -193,8 +193,10 @@ impl Tally {
         let all_but_one = target.runners.len().min(counted.len()).saturating_sub(1);
         let min_available = vm.spec.min_available.map_or(all_but_one, |least| all_but_one.min(least.into()));
         let mut tally = Self { min_available, ..Self::default() };
+        let unplugged = state.unplugged_replicas(name);
         for id in counted {
             let replicas = match readiness(state, &id, &vm.spec, clock) {
+                _ if unplugged.contains(&&id) => &mut tally.down,
                 Readiness::Ready => &mut tally.ready,
                 Readiness::WarmingUp => &mut tally.warming_up,
                 Readiness::Down => &mut tally.down,

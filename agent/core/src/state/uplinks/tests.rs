@@ -94,3 +94,14 @@ fn workers_learn_of_a_pulled_cable() {
     let entry = Entry { at: fixture.later(), decided_in: None, request: None, command };
     assert!(fixture.state.apply(fixture.index + 1, Term(1), &entry).nodes.contains(&NodeId(7)));
 }
+
+#[test]
+fn the_budget_protects_the_only_replica_that_clients_reach() {
+    let mut fixture = with_service(2);
+    fixture.pass_time(60);
+    for (unplugged, expected) in [("web-0", [true, false]), ("web-1", [true, true])] {
+        fixture.propose(registration(fixture.node_of(unplugged).unwrap(), Some(DEFAULT_LAN)));
+        let mut budget = crate::schedule::Budget::new(&fixture.state, fixture.clock());
+        assert_eq!(["web-0", "web-1"].map(|replica| budget.check(&id(replica)).is_ok()), expected);
+    }
+}

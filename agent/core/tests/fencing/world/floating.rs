@@ -1,4 +1,4 @@
-//! A host's tap service and its kernel, as far as they hold the floating address.
+//! A host's network service and its kernel, as far as they hold the floating address.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +71,7 @@ impl World {
         self.schedule(RENEWAL_INTERVAL, id, Event::SyncFloating { boot });
     }
 
-    /// Passes the directory to the tap service, and registers its report if that has changed.
+    /// Passes the directory to the network service, and registers its report if that has changed.
     pub(super) fn exchange_with_taps(&mut self, id: HostId) {
         let host = self.hosts.get_mut(&id).expect("the host is installed");
         let Some(agent) = host.agent.as_ref().filter(|agent| agent.is_current()) else { return };

@@ -86,7 +86,7 @@ pub trait Instances: Send + Sync {
     fn task_files(&self) -> crate::api::TaskFiles;
     /// Returns the resource usage that this host has recorded.
     fn usage_history(&self) -> History;
-    /// Returns what the tap service has done.
+    /// Returns what the network service has done.
     fn network_status(&self) -> blixard_host::net::exchange::Status;
 }
 

@@ -92,8 +92,8 @@ const fn text(unfit: Unfit) -> &'static str {
     match unfit {
         Unfit::Unreachable => "unreachable",
         Unfit::Draining => "drained",
-        Unfit::Unreported => "no report from the tap service",
-        Unfit::NotAttached => "not a free address of a connected subnet, no forwarding, or no tap service",
+        Unfit::Unreported => "no report from the network service",
+        Unfit::NotAttached => "not a free address of a connected subnet, no forwarding, or no network service",
         Unfit::NoLease => "no lease",
         Unfit::TunnelBroken => "no working tunnel to a ready replica",
     }

@@ -1,7 +1,7 @@
 //! Adds, renews and removes this host's floating addresses. [`blixard_core::service::floating`] has the protocol.
 //!
 //! The lease comes from the fence, so a restart of the agent changes nothing. Renewals have their own thread, because
-//! the tap service may wait longer than a lease for another program.
+//! the network service may wait longer than a lease for another program.
 
 #![allow(unsafe_code, reason = "a child's alarm must be set between fork and exec")]
 
@@ -93,9 +93,9 @@ impl Floating {
 fn keep_renewing(shared: &Mutex<Addresses>) {
     loop {
         thread::sleep(LEASE_CHECK_INTERVAL);
-        let mut addresses = shared.lock().expect("a panic ends the tap service");
+        let mut addresses = shared.lock().expect("a panic ends the network service");
         if !addresses.holdings.is_empty() {
-            // The tap service's next pass reports an error that lasts.
+            // The network service's next pass reports an error that lasts.
             _ = addresses.sync();
         }
     }

@@ -35,22 +35,24 @@ impl Networks {
     /// Returns the result of each network, including the refused ones. No link exists without its rules.
     pub fn apply(&mut self, plan: &Plan, tables: &mut Tables, steps: &mut Steps) -> NetworkResults {
         let Plan { directory, links, .. } = plan;
+        // A link that cannot be removed keeps its rules.
         let rules = run_batch("ip -force", &links.removals)
             .and_then(|()| tables.sync(Table::Gateways, &plan.rulesets[&Table::Gateways]));
-        let shared = steps.record("prepare the private networks", rules).and_then(|()| {
-            let Some(tunnel) = &mut self.tunnel else { return Ok(()) };
-            steps.record("set up the tunnel", tunnel.sync(&links.tunnel, directory))
-        });
+        let rules = steps.record("prepare the private networks", rules);
+        let tunnel = match &mut self.tunnel {
+            Some(tunnel) if rules.is_ok() => steps.record("set up the tunnel", tunnel.sync(&links.tunnel, directory)),
+            _ => Ok(()),
+        };
         self.fdbs.retain(|name, _| directory.networks.contains_key(name));
         let mut results: NetworkResults =
             plan.refused.iter().map(|(name, why)| (name.clone(), Err(why.clone()))).collect();
         for (name, commands) in &links.networks {
             let fdb = self.fdbs.entry(name.clone()).or_default();
-            let result = shared.clone().and_then(|()| {
+            let result = rules.clone().and_then(|()| {
                 let result = run_batch("ip", commands).and_then(|()| fdb.sync(directory, &directory.networks[name]));
                 steps.record(&format!("set up the private network {name}"), result)
             });
-            results.insert(name.clone(), result);
+            results.insert(name.clone(), tunnel.clone().and(result));
         }
         results
     }

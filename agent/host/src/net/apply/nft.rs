@@ -5,16 +5,36 @@ use std::fmt::Write as _;
 use std::io;
 use std::time::Duration;
 
+use blixard_sys::program::HANG_TIMEOUT;
 use serde_json::Value;
 
-use super::run_within;
+use super::{PROGRAM_TIMEOUT, run, run_within};
 use crate::net::plan::ruleset::{Ruleset, Table};
 
-/// The largest rulesets take seconds.
-const NFT_TIMEOUT: Duration = Duration::from_secs(25);
+/// Runs `nft`. Its deadline doubles with each timeout, or rules that are too large for a slow host would never apply.
+struct Nft {
+    timeout: Duration,
+}
+
+impl Default for Nft {
+    fn default() -> Self {
+        Self { timeout: PROGRAM_TIMEOUT }
+    }
+}
+
+impl Nft {
+    fn run(&mut self, arguments: &str, input: &str) -> io::Result<String> {
+        let result = run_within(&format!("nft {arguments}"), input, self.timeout);
+        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
+            self.timeout = (2 * self.timeout).min(HANG_TIMEOUT);
+        }
+        result
+    }
+}
 
 #[derive(Default)]
 pub struct Tables {
+    nft: Nft,
     /// It lacks the tables whose state in the kernel is unknown.
     installed: BTreeMap<Table, Installed>,
     writes: BTreeMap<Table, u64>,
@@ -33,13 +53,13 @@ impl Tables {
     /// A change takes one call of `nft`. Its event causes another pass, which verifies the table.
     pub fn sync(&mut self, table: Table, ruleset: &Ruleset) -> io::Result<()> {
         if let Some(installed) = self.installed.get_mut(&table).filter(|installed| installed.ruleset == *ruleset) {
-            if installed.is_verified || ruleset.is_empty() || installed.verify(table) {
+            if installed.is_verified || ruleset.is_empty() || installed.verify(table, &mut self.nft) {
                 return Ok(());
             }
             eprintln!("blixard network: the table {table} was changed or removed; restoring it");
         }
         self.installed.remove(&table);
-        nft("-f -", &ruleset.transaction(table))?;
+        self.nft.run("-f -", &ruleset.transaction(table))?;
         self.installed.insert(table, Installed { ruleset: ruleset.clone(), listing: None, is_verified: false });
         *self.writes.entry(table).or_default() += 1;
         Ok(())
@@ -63,8 +83,8 @@ impl Tables {
 
 impl Installed {
     /// Returns whether the table is intact, and removes the objects that only earlier rules have used.
-    fn verify(&mut self, table: Table) -> bool {
-        let Ok(text) = nft(&format!("--terse --stateless --handle list table {table}"), "") else { return false };
+    fn verify(&mut self, table: Table, nft: &mut Nft) -> bool {
+        let Ok(text) = nft.run(&format!("--terse --stateless --handle list table {table}"), "") else { return false };
         let listing = Listing::parse(&text);
         // nftables rewords rules, so only an earlier listing can be compared with their text.
         let is_changed = self.listing.as_ref().is_some_and(|first| *first != listing.text);
@@ -80,7 +100,7 @@ impl Installed {
             self.is_verified = true;
         } else {
             // The kernel may have removed a chain with its tap. The next pass removes what remains.
-            _ = nft("-f -", &removals);
+            _ = nft.run("-f -", &removals);
         }
         true
     }
@@ -116,17 +136,13 @@ impl<'a> Listing<'a> {
 
 /// Returns all rules of the host, without the elements of named sets and the values of counters.
 pub fn list_ruleset() -> io::Result<String> {
-    nft("--terse --stateless list ruleset", "")
+    run("nft --terse --stateless list ruleset", "")
 }
 
 /// Returns the objects of one kind that `nft` lists with these arguments.
 pub fn objects(kind: &str, arguments: &str) -> io::Result<Vec<Value>> {
-    let listing: Value = serde_json::from_str(&nft(&format!("--json {arguments}"), "")?)?;
+    let listing: Value = serde_json::from_str(&run(&format!("nft --json {arguments}"), "")?)?;
     Ok(listing["nftables"].as_array().into_iter().flatten().filter_map(|object| object.get(kind).cloned()).collect())
-}
-
-fn nft(arguments: &str, input: &str) -> io::Result<String> {
-    run_within(&format!("nft {arguments}"), input, NFT_TIMEOUT)
 }
 
 #[cfg(test)]

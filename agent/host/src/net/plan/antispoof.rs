@@ -80,16 +80,16 @@ impl Policy {
     }
 }
 
-pub fn ruleset(directory: &Directory, facts: &Facts) -> Ruleset {
+pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset {
     let mut table = Ruleset::default();
-    if facts.guests.ports.is_empty() {
+    if ports.is_empty() {
         return table;
     }
-    add_sets(&mut table, directory, facts, 4);
-    add_sets(&mut table, directory, facts, 6);
+    add_sets(&mut table, directory, facts, ports, 4);
+    add_sets(&mut table, directory, facts, ports, 6);
     table.set("services", "ipv4_addr", directory.services.internal_addresses());
     add_shared_chains(&mut table);
-    for port @ Port { tap, index, .. } in &facts.guests.ports {
+    for port @ Port { tap, index, .. } in ports {
         let rules = match &port.segment {
             Segment::Lan(_) => of_lan(directory, port),
             Segment::Private(name) => of_private(directory, port, name).unwrap_or_else(|| "drop\n".to_owned()),
@@ -108,8 +108,7 @@ fn version_of(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 4 } else { 6 }
 }
 
-fn add_sets(table: &mut Ruleset, directory: &Directory, facts: &Facts, version: u8) {
-    let ports = &facts.guests.ports;
+fn add_sets(table: &mut Ruleset, directory: &Directory, facts: &Facts, ports: &[Port], version: u8) {
     let kind = format!("ipv{version}_addr");
     let is_own_version = |ip: &IpAddr| version_of(*ip) == version;
     let hosts: BTreeSet<_> = directory.protected_addresses().filter(is_own_version).collect();

@@ -175,7 +175,7 @@ impl Display for Ruleset {
         }
         for chain in &self.chains {
             writeln!(f, "  chain {} {{", chain.name)?;
-            chain.hook.iter().try_for_each(|hook| writeln!(f, "    type {hook};"))?;
+            chain.hook.iter().try_for_each(|hook| writeln!(f, "    type {hook}; policy accept;"))?;
             chain.rules().try_for_each(|rule| writeln!(f, "    {rule}"))?;
             writeln!(f, "  }}")?;
         }

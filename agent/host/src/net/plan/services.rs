@@ -20,7 +20,6 @@ use blixard_core::types::VmName;
 
 use crate::net::exchange::ServiceFault;
 use crate::net::facts::Facts;
-use crate::net::facts::guests::Segment;
 use crate::net::facts::links::Links;
 
 /// A service's counter has this prefix, because the name of a VM may be a keyword of nftables.
@@ -44,9 +43,6 @@ pub struct ServicePlan {
     pub probed: BTreeSet<SocketAddrV4>,
     /// The link for each floating address that is assigned to this host.
     pub floating_links: BTreeMap<Ipv4Addr, String>,
-    /// The taps that need hairpin mode. `br_netfilter` bridges a translated packet, so a replica's connection to its
-    /// own service must leave by the port of its arrival.
-    pub hairpin_taps: Vec<String>,
 }
 
 pub struct LocalService {
@@ -82,11 +78,6 @@ impl ServicePlan {
         }
         for &ip in directory.services.holdings.keys() {
             plan.floating_links.extend(floating_link(&facts.links, ip).map(|link| (ip, link.to_owned())));
-        }
-        for port in facts.guests.ports.iter().filter(|port| plan.by_vm.contains_key(&port.unit.instance.vm)) {
-            if matches!(&port.segment, Segment::Private(name) if facts.links.calls_netfilter(&name.bridge())) {
-                plan.hairpin_taps.push(port.tap.clone());
-            }
         }
         plan
     }
@@ -132,10 +123,13 @@ impl ServicePlan {
 }
 
 impl Silent {
-    /// Returns the silent ones of `targets`, unless no other would remain.
+    /// Returns the silent ones of `targets`, unless no other would remain. Probes count more then: they are current.
     fn skipped(&self, targets: &[SocketAddrV4]) -> Vec<SocketAddrV4> {
         let mut silent = targets.to_vec();
         silent.retain(|target| self.to_clients.contains(target) || self.to_probes.contains(target));
+        if silent.len() == targets.len() {
+            silent.retain(|target| self.to_probes.contains(target));
+        }
         if silent.len() < targets.len() { silent } else { Vec::new() }
     }
 }

@@ -56,7 +56,7 @@ impl Jobs {
     pub fn remove_stale_flows(&self, plan: &Plan, report: Option<&ServiceReport>, tables: &Tables) {
         self.conntrack.submit(Rules {
             translations: Translations::of(plan),
-            gateways: plan.dns.zones.iter().map(|zone| zone.settings.subnet.gateway()).collect(),
+            gateways: plan.directory.networks.values().map(|network| network.settings.subnet.gateway()).collect(),
             floating_addresses: report.map(|report| report.held.clone()).unwrap_or_default(),
             writes: tables.writes(Table::Gateways) + tables.writes(Table::TranslatedServices),
         });

@@ -29,12 +29,11 @@ const fn peer_fields(direction: Direction) -> [PeerField; 2] {
     [PeerField { family: "ip", expression: four }, PeerField { family: "ip6", expression: six }]
 }
 
-pub fn ruleset(directory: &Directory, facts: &Facts) -> Ruleset {
+pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset {
     let mut table = Ruleset::default();
     let firewalls = &directory.firewalls;
-    let ports = facts.guests.ports.iter();
     let filtered: Vec<_> =
-        ports.filter_map(|port| Some((port, firewalls.policies.get(&port.unit.instance.vm)?))).collect();
+        ports.iter().filter_map(|port| Some((port, firewalls.policies.get(&port.unit.instance.vm)?))).collect();
     if filtered.is_empty() && !firewalls.is_used {
         return table;
     }

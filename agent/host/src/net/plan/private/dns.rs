@@ -8,7 +8,7 @@ use blixard_core::network::Directory;
 use blixard_core::types::NetworkName;
 
 use crate::net::facts::Facts;
-use crate::net::facts::guests::Segment;
+use crate::net::facts::guests::{Port, Segment};
 use crate::net::link::parse_mac;
 use crate::net::plan::ruleset::each;
 
@@ -42,7 +42,7 @@ pub struct EndedLease {
 }
 
 impl DnsPlan {
-    pub(crate) fn new(directory: &Directory, facts: &Facts) -> Self {
+    pub(crate) fn new(directory: &Directory, facts: &Facts, ports: &[Port]) -> Self {
         let zones = directory.networks.iter().filter_map(|(name, network)| {
             let bridge = name.bridge();
             facts.links.addresses_of(&bridge).find(|own| own.ip == network.settings.subnet.gateway())?;
@@ -56,7 +56,7 @@ impl DnsPlan {
             names += &each(&network.instances, |(id, location)| format!("{} {id}.{domain}", location.ip));
             names += &each(directory.services.internal(name.as_str()), |(vm, ip)| format!("{ip} {vm}.{domain}"));
         }
-        let private = facts.guests.ports.iter().filter(|port| matches!(port.segment, Segment::Private(_)));
+        let private = ports.iter().filter(|port| matches!(port.segment, Segment::Private(_)));
         let addressed = private.filter_map(|port| port.mac.as_ref().zip(port.ips.first()));
         // Leases never expire, because a migrated guest would ask its former host to renew them.
         Self { zones: zones.collect(), names, leases: each(addressed, |(mac, ip)| format!("{mac},id:*,{ip},infinite")) }
