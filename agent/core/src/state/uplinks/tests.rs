@@ -3,6 +3,7 @@ use serde_json::json;
 use super::*;
 use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo};
 use crate::manifest::VmSpec;
+use crate::schedule::Budget;
 use crate::state::tests::{Fixture, id, manifest, node_info, register, vm};
 use crate::types::Term;
 
@@ -101,7 +102,7 @@ fn the_budget_protects_the_only_replica_that_clients_reach() {
     fixture.pass_time(60);
     for (unplugged, expected) in [("web-0", [true, false]), ("web-1", [true, true])] {
         fixture.propose(registration(fixture.node_of(unplugged).unwrap(), Some(DEFAULT_LAN)));
-        let mut budget = crate::schedule::Budget::new(&fixture.state, fixture.clock());
+        let mut budget = Budget::new(&fixture.state, fixture.now().into());
         assert_eq!(["web-0", "web-1"].map(|replica| budget.check(&id(replica)).is_ok()), expected);
     }
 }
