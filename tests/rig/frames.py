@@ -36,8 +36,17 @@ def ipv6(mac: str, addresses: tuple[str, str], protocol: int, payload: bytes) ->
     return _ethernet(mac, IPV6) + header + b"".join(map(_bytes, addresses)) + payload
 
 
+def extension(following: int, fragment: int = 0) -> bytes:
+    """Returns an IPv6 extension header."""
+    return struct.pack("!BBHI", following, 0, fragment, 0)
+
+
+def datagram(source_port: int, port: int) -> bytes:
+    return struct.pack("!HHHH8x", source_port, port, 16, 0)
+
+
 def udp(mac: str, ip: str, ports: tuple[int, int] = (9, 9)) -> bytes:
-    return ipv4(mac, (ip, "255.255.255.255"), UDP, struct.pack("!HHHH", *ports, 8, 0))
+    return ipv4(mac, (ip, "255.255.255.255"), UDP, datagram(*ports))
 
 
 def ndp(mac: str, kind: int, source: str = "fe80::9", target: str = "fe80::8") -> bytes:

@@ -1,4 +1,4 @@
-//! The plans of the network service for typical hosts. `tests/lib/check_rules.py` sends packets through their rules.
+//! The plans of the network service for typical hosts. `tests/rules` sends packets through their rules.
 
 mod hosts;
 mod private;
