@@ -1,17 +1,16 @@
-"""Which real packets the firewalls of VMs pass: for random rules and placements, and for a guest that tries to evade them.
+"""Which real packets the firewalls of VMs pass, for random rules and placements. tests/rules tries to evade them.
 
 BLIXARD_SEED selects the rules and the placements, and BLIXARD_ROUNDS their number.
 """
 
 import itertools
 import random
-import struct
 from ipaddress import ip_address, ip_network
 
 import manifests
 import services
 import tunnels
-from frames import FRAGMENT, ICMPV6, OPTIONS, ROUTING, TCP, UDP, arp, delivered, ipv4, ipv6, ndp, tagged, udp
+from frames import UDP, arp, datagram, delivered, ipv4, tagged, udp
 from probes import Probe, mismatches
 from seeds import rounds_and_seed
 from stand_ins import StandIn
@@ -21,7 +20,6 @@ PUBLISHED = {8001: ("db", 1), 8002: ("nas", 2)}
 HOSTS = ["192.168.1.1", "192.168.1.2"]
 FLOATING = {"db": [services.FLOATING]}
 PREFIXES = ["192.168.1.0/24", "192.168.1.128/25", "192.168.1.150", "10.80.0.0/24", "10.80.0.2", "fd00::/64", "fd00::100"]
-SYN, ACK, MORE_FRAGMENTS = 0x02, 0x10, 0x2000
 
 rounds, seed = rounds_and_seed(rounds=6, seed=1)
 draw = random.Random(seed)
@@ -132,60 +130,21 @@ with subtest("packets and `vm reach` agree with the model, directly, through NAT
             code, text = beta.execute("blixard vm reach {} {} {}/{} 2>&1".format(*probe))
             assert (code, text.split(":")[0]) == ((0, "allowed") if probe in expected else (1, "denied")), (probe, text)
 
-with subtest("a host's own multicast on a tap is not reported as the guest's forgery"):
-    enforce({"web": {"inbound": []}})
-    guests["web"].host.wait_until_succeeds("echo | socat -u - 'UDP6-SENDTO:[ff02::1%vm-web]:9'")
-    assert "fe80" not in guests["web"].host.succeed("nft list set netdev blixard seen-foreign6")
-
-
-def attempts(sender, receiver):
-    """Returns frames that a rule for port 1 must pass, and frames that it must drop."""
-    def four(*rest):
-        return ipv4(sender.mac, (sender.ip, receiver.ip), *rest)
-
-    def six(*rest):
-        return ipv6(sender.mac, (addresses[sender.name][1], addresses[receiver.name][1]), *rest)
-
-    def header(following, offset=0):
-        return struct.pack("!BBHI", following, 0, offset, 0)
-
-    def tcp(port, flags):
-        return struct.pack("!HHQBB6x", 9, port, 0, 0x50, flags)
-
-    def to(port):
-        datagram = struct.pack("!HHHH8x", 9, port, 16, 0)
-        return {f"UDP {port}": four(UDP, datagram), f"SYN {port}": four(TCP, tcp(port, SYN)),
-                f"SYN and FIN {port}": four(TCP, tcp(port, SYN | 1)), f"first {port}": four(UDP, datagram, MORE_FRAGMENTS),
-                f"options {port}": six(OPTIONS, header(OPTIONS) + header(UDP) + datagram),
-                f"atomic {port}": six(FRAGMENT, header(TCP) + tcp(port, SYN))}
-
-    later = {"later": four(UDP, bytes(8), 100), "later IPv6": six(FRAGMENT, header(UDP, 800) + bytes(8))}
-    return to(1) | later, to(2) | {
-        "tagged": tagged(to(2)["UDP 2"]), "tagged twice": tagged(tagged(to(2)["UDP 2"])), "GRE": four(47, bytes(8)),
-        "flags in the padding": four(TCP, tcp(2, ACK)[:8], MORE_FRAGMENTS) + tcp(2, ACK)[8:],
-        "overlap": four(TCP, tcp(1, SYN)[8:], 1), "hidden": six(FRAGMENT, header(OPTIONS, 1) + header(ICMPV6)),
-        "source route": six(ROUTING, header(TCP) + tcp(1, SYN)), "ping": six(ICMPV6, b"\x80" + bytes(7))}
-
-
-def assert_delivered(sender, receiver, frames, expected):
-    seen = delivered(sender, receiver, frames, MAX_WAIT)
-    assert seen == set(expected), f"passed: {seen - set(expected)}, dropped: {set(expected) - seen}"
-
-
-with subtest("VLAN tags, fragments and extension headers bypass no rule, and a change restarts no VM"):
+with subtest("a UDP flow ends with its rule, only a router may forge, and neither change restarts a VM"):
     web, fixed = guests["web"], guests["fixed"]
     if web.host is not fixed.host:
         move(web)
     run = process(fixed.host, "fixed-0")
-    good, bad = attempts(fixed, web)
+    good, bad = ({f"port {port}": ipv4(fixed.mac, (fixed.ip, web.ip), UDP, datagram(9, port))} for port in (1, 2))
+    forged = {"IP": arp(fixed.mac, "192.168.1.34"), "MAC": arp("02:00:00:00:09:09", fixed.ip),
+              "lease": udp(fixed.mac, fixed.ip, (9, 68)), "tagged twice": tagged(tagged(good["port 1"]))}
+    frames = good | bad | forged
     only = [{"peers": ["@any"], "tcp": [1], "udp": [1]}]
-    for firewalls, expected in (({}, good | bad), ({"web": {"inbound": only}}, good), ({"fixed": {"outbound": only}}, good),
-                                # The known UDP flow must not outlast its rule.
-                                ({"fixed": {"inbound": [], "outbound": []}}, [])):
-        enforce(firewalls)
-        assert_delivered(fixed, web, good | bad, expected)
-    solicitation = ipv6(fixed.mac, ("fd00::33", "fd00::254"), ICMPV6, b"\x87" + bytes(23))
-    assert_delivered(fixed, web, {"NDP": solicitation}, ["NDP"])
+    for is_router, own, expected in ((True, {"inbound": only}, frames), (False, {"outbound": only}, good),
+                                     (False, {"inbound": [], "outbound": []}, [])):
+        fixed.spec["router"] = is_router
+        enforce({"fixed": own})
+        assert (seen := delivered(fixed, web, frames, MAX_WAIT)) == set(expected), (own, seen)
     assert process(fixed.host, "fixed-0") == run
 
 with subtest("the most rules that a VM can have add no sets, of which the kernel cannot install many"):
@@ -196,24 +155,12 @@ with subtest("the most rules that a VM can have add no sets, of which the kernel
         counts.add(web.host.succeed("nft --terse list table netdev blixard-firewall | grep --count '{ .*,'"))
     assert len(counts) == 1, counts
 
-with subtest("a guest with a firewall forges nothing, unless it is a router"):
-    own = {"own": udp(fixed.mac, fixed.ip), "DHCP": udp(fixed.mac, "0.0.0.0", (68, 67))}
-    unknown = {"IP": udp(fixed.mac, "192.168.1.34"), "ARP": arp(fixed.mac, "192.168.1.34"),
-               "NDP": ndp(fixed.mac, 136, "fd00::33", "fe80::1")}
-    forged = {"MAC": udp("02:00:00:00:09:09", fixed.ip), "ARP MAC": arp(fixed.mac, fixed.ip, web.mac),
-              "VM": udp(fixed.mac, guests["nas"].ip), "lease": udp(fixed.mac, fixed.ip, (9, 68)),
-              "route": ndp(fixed.mac, 134, "fd00::33"), "hidden": bad["hidden"], "tagged twice": bad["tagged twice"]}
-    for is_router, fields, expected in ((True, {}, unknown | forged), (False, {"addresses": []}, unknown), (False, {}, {})):
-        fixed.spec["router"] = is_router
-        # A new rule shows when the host has applied the rest too.
-        enforce({"fixed": fields | {"inbound": [{"peers": [], "tcp": [1 + len(expected)]}]}})
-        assert_delivered(fixed, web, own | unknown | forged, own | expected)
-
 with subtest("root on its host reaches a guest, other users need a rule, and each host counts what it decides"):
     db = guests["db"]
     db.host.succeed(f"systemd-run {db.inside('socat TCP-LISTEN:1,fork,reuseaddr EXEC:id')}")
     enforce({"db": {"inbound": [{"peers": ["web", "198.51.100.1"], "tcp": [1]}], "outbound": []}})
-    connect = f"socat -u TCP:{db.ip}:1,connect-timeout=1 -"
+    # The counters prove the drops, so the timeout can be short.
+    connect = f"socat -u TCP:{db.ip}:1,connect-timeout=0.2 -"
     db.host.wait_until_succeeds(connect)
     for number, host in enumerate(hosts):
         assert "timed out" in host.fail(f"setpriv --reuid blixard-task {connect} 2>&1")

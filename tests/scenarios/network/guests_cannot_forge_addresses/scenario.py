@@ -1,8 +1,8 @@
-"""What a guest can send on a LAN and on a private network, and what it can reach."""
+"""Hosts install and repair the rules, links and DNS of their networks. tests/rules has what each rule drops."""
 
 import manifests
 import tunnels
-from frames import NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT, arp, ndp, passed, tagged, udp
+from frames import NEIGHBOUR_ADVERTISEMENT, arp, ndp, passed, udp
 from stand_ins import StandIn
 
 OTHER_MAC = "02:00:00:00:09:09"
@@ -25,6 +25,10 @@ def wait_until_passed(guest, frames, expected):
     wait_for(f"the rules of {guest.name}", lambda: sorted(passed(guest, frames)), lambda seen: seen == sorted(expected))
 
 
+def wait_for_lease(guest):
+    guest.host.wait_until_succeeds(guest.inside(f"busybox udhcpc -qn -T 1 -s /bin/true 2>&1 | grep 'lease of {guest.ip} '"))
+
+
 with subtest("without any range, no guest can claim the address of a host, even of one that joins later"):
     alpha.start()
     wait_for_cluster([alpha])
@@ -34,8 +38,6 @@ with subtest("without any range, no guest can claim the address of a host, even 
     claims = {
         "own host": arp(typo.mac, "192.168.1.1"),
         "ARP": arp(typo.mac, "192.168.1.2"),
-        "tagged": tagged(arp(typo.mac, "192.168.1.2")),
-        "solicitation": ndp(typo.mac, NEIGHBOUR_SOLICITATION, source="fd00::2"),
         "advertisement": ndp(typo.mac, NEIGHBOUR_ADVERTISEMENT, target="fd00::2"),
     }
     wait_until_passed(typo, claims, set(claims) - {"own host"})
@@ -55,13 +57,10 @@ with subtest("other forgeries on a LAN are reported, dropped with the option, an
     declare(web, **lan)
     boot(web)
     run = process(web.host, "web-0")
-    always = {"own": udp(web.mac, web.ip), "static": arp(web.mac, "192.168.1.33"), "DHCP": udp(web.mac, "0.0.0.0", (68, 67)),
-              "own IPv6": ndp(web.mac, NEIGHBOUR_ADVERTISEMENT, "fd00::100", "fd00::100")}
-    never = {"host": arp(web.mac, "192.168.1.1"), "VM": arp(web.mac, "192.168.1.151"), "MAC": udp(OTHER_MAC, web.ip),
-             "IPv6 of a VM": ndp(web.mac, NEIGHBOUR_ADVERTISEMENT, "fd00::100", "fd00::101")}
-    forged = {"from a VM": udp(web.mac, "192.168.1.151"), "from a host": udp(web.mac, "192.168.1.1"),
-              "gateway": arp(web.mac, "192.168.1.254"), "lease": udp(web.mac, web.ip, (67, 68)),
-              "route": ndp(web.mac, ROUTER_ADVERTISEMENT), "host's gateway": arp(web.mac, "192.168.1.253")}
+    always = {"own": ndp(web.mac, NEIGHBOUR_ADVERTISEMENT, "fd00::100", "fd00::100")}
+    never = {"VM": arp(web.mac, "192.168.1.151"), "MAC": udp(OTHER_MAC, web.ip)}
+    forged = {"gateway": arp(web.mac, "192.168.1.254"), "host's gateway": arp(web.mac, "192.168.1.253"),
+              "lease": udp(web.mac, web.ip, (67, 68))}
     wait_until_passed(web, always | forged, always | forged)
     assert "are delivered" in wait_for_problem(alpha, "spoofing-detected")["message"]
     wait_for_health(alpha)
@@ -70,7 +69,7 @@ with subtest("other forgeries on a LAN are reported, dropped with the option, an
     wait_until_passed(web, always | never | forged, always)
     web.spec["router"] = True
     declare(web, **lan)
-    wait_until_passed(web, always | never | forged, always | forged)
+    wait_until_passed(web, forged, forged)
     assert process(web.host, "web-0") == run
 
 with subtest("after a move, the new host's own bridge finds a guest that has sent nothing"):
@@ -86,16 +85,10 @@ with subtest("on a private network, a guest sends only from its own addresses, f
     private = {"privateNetworks": {"front": {"subnet": "10.80.0.0/24"}, "back": {"subnet": "10.81.0.0/24", "nat": False}}}
     app = StandIn(hosts, "app", "front", host="beta")
     peer = StandIn(hosts, "peer", "front", host="alpha")
-    db = StandIn(hosts, "db", "back", host="beta")
-    declare(app, peer, db, **private)
-    for guest in (db, peer, app):
+    declare(app, peer, **private)
+    for guest in (peer, app):
         boot(guest)
-    own = {"own ARP": arp(app.mac, app.ip), "own": udp(app.mac, app.ip)}
-    forged = {"MAC": udp(peer.mac, app.ip), "IP": udp(app.mac, peer.ip), "no IP": udp(app.mac, "0.0.0.0"),
-              "ARP": arp(app.mac, peer.ip), "gateway": arp(app.mac, "10.80.0.1"), "ARP MAC": arp(app.mac, app.ip, peer.mac),
-              "lease": udp(app.mac, app.ip, (67, 68)), "IPv6": ndp(app.mac, ROUTER_ADVERTISEMENT),
-              "tagged": tagged(udp(app.mac, peer.ip)), "tagged twice": tagged(tagged(udp(app.mac, peer.ip)))}
-    assert (seen := passed(app, own | forged)) == set(own), seen
+    assert not passed(app, {"forged": udp(app.mac, peer.ip)})
     app.halt()
     beta.succeed("systemctl stop blixard-taps", "blixard vm restart app-0 --no-wait")
     beta.wait_until_succeeds("pgrep -f '[g]ate vm app-0' && ip link show vm-app")
@@ -103,20 +96,27 @@ with subtest("on a private network, a guest sends only from its own addresses, f
     beta.succeed("systemctl start blixard-taps")
     boot(app)
 
-with subtest("it reaches neither another private network nor a host's ports, and only NAT leads outside"):
+# It takes alpha seconds to notice this. Meanwhile, the subtests use only the server of beta.
+alpha.wait_until_succeeds("timeout 2 ping -c 1 peer-0.front.internal")
+alpha.succeed("systemctl kill --signal=STOP blixard-dns")
+
+with subtest("DHCP gives a leased address to a new MAC address, without a restart of the server"):
+    wait_for_lease(app)
+    server = beta.get_unit_property("blixard-dns.service", "MainPID")
+    leased = app.ip
+    app.halt()
+    app = StandIn(hosts, "app", "front", host="beta")
+    declare(app, peer, **private)
+    wait_for("the new runner", lambda: wait_for_state(alpha, "app-0", "running")["runner"], app.spec["runners"].__contains__)
+    boot(app)
+    wait_for_lease(app)
+    assert (app.ip, beta.get_unit_property("blixard-dns.service", "MainPID")) == (leased, server)
+
+with subtest("a guest reaches its network, and only NAT leads outside"):
     alpha.network.attach_rig()
     for ip in (peer.ip, "10.80.0.1", "10.80.0.254", "192.168.1.254"):
         app.wait_until_reaches(ip)
-    db.wait_until_reaches("10.81.0.1")
-    alpha.succeed(f"ip route add {db.ip} via 192.168.1.2")
-    of_hosts = ["10.80.0.1", "10.80.0.253", "10.80.0.254", "10.81.0.1", "192.168.1.1", "192.168.1.2", "169.254.74.1"]
-    pairs = [(app, db.ip), (db, app.ip), (db, peer.ip), (db, "192.168.1.254")]
-    attempts = [app.inside(f"nc -z -w 1 {ip} 7420") for ip in of_hosts]
-    attempts += [guest.inside(f"ping -c 1 -W 1 {ip}") for guest, ip in pairs]
-    reached = beta.succeed("".join(f"{one} >&2 && echo {shlex.quote(one)} & " for one in attempts) + "wait")
-    assert reached == "", reached
-    alpha.fail(f"ping -c 1 -W 1 {db.ip}")
-    alpha.succeed(f"ip route del {db.ip}")
+    beta.succeed("nft list chain inet blixard forward | grep 'bx-back.*reject'")
 
 with subtest("a host forwards a port to a guest on another host, and reports when forwarding is off"):
     # The NixOS firewall drops these with filterForward.
@@ -133,26 +133,17 @@ with subtest("a host forwards a port to a guest on another host, and reports whe
                        lambda seen: "forwarding is off" in seen["message"])
     beta.succeed(problem["hint"].split("`")[1])
 
-with subtest("only root on a host can put a frame into the tunnel"):
-    routes = [(beta, "192.168.1.1", 600), (alpha, "127.0.0.1", 600),
-              (beta, "169.254.74.1", 6000), (beta, "169.254.74.1", 600)]
-    for number, (host, target, port) in enumerate(routes):
-        packet = bytes.fromhex("080000000a500000") + arp(f"02:00:00:00:09:0{number}", "10.80.0.99")
-        host.succeed(f"echo {packet.hex().upper()} | basenc --base16 --decode | socat -u - UDP4:{target}:7427,sp={port}")
-    learned = wait_for("the last frame", lambda: alpha.succeed("bridge fdb"), lambda entries: "00:09:03" in entries)
-    assert not any(f"00:09:0{number}" in learned for number in range(3)), learned
-
 with subtest("deleted links and rules return"):
     beta.succeed("nft flush ruleset", "ip link del bx-front", f"ip link del bxv{0x0a5000}")
     for ip in (peer.ip, "192.168.1.254"):
         app.wait_until_reaches(ip)
-    wait_until_passed(app, own | forged, own)
+    wait_until_passed(app, {"own": udp(app.mac, app.ip), "forged": udp(app.mac, peer.ip)}, ["own"])
     beta.wait_until_succeeds(app.inside(f"busybox nslookup -type=a peer-0.front.internal 10.80.0.1 | grep {peer.ip}"))
 
-with subtest("so do deleted files, routes and resolver settings, and a frozen DNS server is replaced"):
+with subtest("so do deleted files, routes and resolver settings, and the frozen DNS server is replaced"):
     bridge = beta.succeed("cat /sys/class/net/bx-front/ifindex")
     beta.succeed("rm -r /run/blixard/dns /run/blixard/network", "ip route flush dev bx-front", "resolvectl revert bx-front")
-    alpha.succeed("systemctl kill --signal=STOP blixard-dns")
+    alpha.succeed("resolvectl flush-caches")
     for host in hosts:
         host.wait_until_succeeds("cd /run/blixard && ls dns/names network/directory.json"
                                  " && timeout 2 ping -c 1 peer-0.front.internal")
