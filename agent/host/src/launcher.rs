@@ -14,7 +14,7 @@
 //! On some kernels, `ExecStopPost=` dies at once in a cgroup that the fence has killed. So a start replaces any leftover
 //! device, and a stop runs `gate remove-devices` in a unit of its own unless the cleanup has completed.
 //!
-//! `gate taps` and `gate consoles` are long-running services shared by all VMs: see [`bridge`] and [`service`].
+//! `gate taps` and `gate consoles` are long-running services shared by all VMs: see [`net::service`] and [`service`].
 //! `gate disk-watch` runs on demand: see [`guest_monitor`].
 //!
 //! The launcher runs as root and independently of the agent, so it uses only files, system calls and standard programs:

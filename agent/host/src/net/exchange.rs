@@ -44,6 +44,9 @@ pub struct Status {
     /// `None` without services.
     pub services: Option<ServiceReport>,
     pub service_faults: BTreeMap<VmName, ServiceFault>,
+    /// The ports of replicas that fail their probes. They stay skipped across a restart of the service.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub failed_probes: BTreeSet<SocketAddrV4>,
     /// The connections that this host has sent to the replicas of each service.
     pub connections: BTreeMap<VmName, u64>,
     pub firewalls: FirewallStatus,

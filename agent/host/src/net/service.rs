@@ -73,6 +73,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
     let mut events = Events::subscribe().map_err(NetworkServiceError::Events)?;
     let mut steps = Steps::default();
     _ = steps.record("serve the firewall rules for `blixard doctor`", host_firewall::serve(run_dir));
+    let status = Status::read(run_dir);
     let mut service = Service {
         run_dir,
         directory: None,
@@ -83,9 +84,9 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
         services: Services::new(run_dir),
         attachments: Attachments::default(),
         announcer: GarpAnnouncer::default(),
-        jobs: Jobs::spawn(run_dir, options, &events.jobs).map_err(NetworkServiceError::Spawn)?,
+        jobs: Jobs::spawn(run_dir, options, &status, &events.jobs).map_err(NetworkServiceError::Spawn)?,
         steps,
-        status: Status::read(run_dir),
+        status,
         tap_faults: None,
     };
     loop {
@@ -137,7 +138,8 @@ impl Service<'_> {
             plan = Plan::new(plan.directory, &facts, &silent);
         }
         let endpoint = self.networks.endpoint(self.status.endpoint);
-        let mut status = Status { updated_at, endpoint, networks, ..Status::default() };
+        let mut status =
+            Status { updated_at, endpoint, networks, failed_probes: silent.to_probes, ..Status::default() };
         self.apply_services(&mut plan, &mut status);
 
         self.guests = Guests::read(self.run_dir, &plan.directory.firewalls, &self.guests.ports)

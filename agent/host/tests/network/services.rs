@@ -56,10 +56,15 @@ fn only_a_replica_that_leaves_in_order_keeps_its_udp_flows() {
                 protocol,
                 destination: to.parse().unwrap(),
                 target: target.parse().unwrap(),
+                source: [10, 80, 0, 254].into(),
             },
         );
     let are_stale = |host: &Host| flows.map(|flows| Translations::of(&host.plan()).is_stale(flows, &[]));
     assert_eq!(are_stale(&host), [false, false]);
+    for source in [[192, 168, 1, 9], [10, 80, 0, 2]] {
+        let unmasqueraded = Flows { source: source.into(), ..flows[0] };
+        assert!(Translations::of(&host.plan()).is_stale(unmasqueraded, &[]));
+    }
     declared(&mut host).replicas[0].is_ready = false;
     assert_eq!(are_stale(&host), [true, true]);
     host.directory.services.departures = parse(json!([{"instance": "web-0", "generation": 1, "is_stop": true}]));

@@ -76,6 +76,7 @@ with subtest("a host skips a replica that refuses its probes, until that accepts
     entry.succeed("nft 'table ip closed { chain out { type filter hook output priority 0;"
                   f" ip daddr {ip} tcp dport 80 reject with tcp reset; }}; }}'")
     assert f"{ip}:80" in wait_for_problem(alpha, "service-degraded")["message"]
+    entry.succeed("systemctl restart blixard-taps")
     assert "web-1" not in responses()
     entry.succeed("nft delete table ip closed")
     wait_for("web-1 to return", responses, lambda two: "web-1" in two)

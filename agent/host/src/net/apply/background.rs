@@ -20,6 +20,11 @@ pub trait Job: Send + 'static {
 
     fn run(&mut self, input: &Self::Input, steps: &mut Steps) -> Self::Output;
 
+    /// Returns the output before the first run has ended.
+    fn initial_output(&self) -> Self::Output {
+        Self::Output::default()
+    }
+
     /// Returns the time until the next run.
     fn interval(&self) -> Duration {
         POLL_INTERVAL
@@ -44,7 +49,7 @@ struct State<J: Job> {
 impl<J: Job> Background<J> {
     /// Starts the thread, which waits for its first input. It signals `eventfd` whenever its output changes.
     pub fn spawn(job: J, eventfd: &OwnedFd) -> io::Result<Self> {
-        let state = State { input: None, has_new_input: false, output: J::Output::default(), running_since: None };
+        let state = State { input: None, has_new_input: false, output: job.initial_output(), running_since: None };
         let shared = Arc::new(Shared { state: Mutex::new(state), input_changed: Condvar::new() });
         let handle = Self(Arc::clone(&shared));
         let eventfd = eventfd.try_clone()?;

@@ -72,17 +72,18 @@ fn remove_stale(rules: &Rules, earlier: &[Frontend]) -> io::Result<()> {
     }
     for (protocol, filter) in [(Protocol::Udp, "-p udp"), (Protocol::Tcp, "-p tcp --state SYN_SENT")] {
         let listing = run(&format!("conntrack -L -f ipv4 {filter}"), "")?;
-        for flows in listing.lines().filter_map(|line| parse(protocol, line)).collect::<BTreeSet<_>>() {
-            let Flows { destination, target, .. } = flows;
-            let is_dns = destination.port() == 53 && rules.gateways.contains(destination.ip());
-            if (is_dns && target.port() != DNS_PORT) || rules.translations.is_stale(flows, earlier) {
-                let original = format!("--orig-dst {} --dport {}", destination.ip(), destination.port());
-                let reply = format!("--reply-src {} --reply-port-src {}", target.ip(), target.port());
-                match run(&format!("conntrack -D {filter} {original} {reply}"), "") {
-                    Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
-                    // It fails if the flows have expired meanwhile.
-                    _ => {}
-                }
+        let stale = listing.lines().filter_map(|line| parse(protocol, line)).filter(|flows| {
+            let is_dns = flows.destination.port() == 53 && rules.gateways.contains(flows.destination.ip());
+            (is_dns && flows.target.port() != DNS_PORT) || rules.translations.is_stale(*flows, earlier)
+        });
+        // Each call reads the whole table, so one removes the flows of all sources.
+        for (destination, target) in stale.map(|flows| (flows.destination, flows.target)).collect::<BTreeSet<_>>() {
+            let original = format!("--orig-dst {} --dport {}", destination.ip(), destination.port());
+            let reply = format!("--reply-src {} --reply-port-src {}", target.ip(), target.port());
+            match run(&format!("conntrack -D {filter} {original} {reply}"), "") {
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
+                // It fails if the flows have expired meanwhile.
+                _ => {}
             }
         }
     }
@@ -97,6 +98,7 @@ fn parse(protocol: Protocol, line: &str) -> Option<Flows> {
         protocol,
         destination: address(field("dst=", 0)?, field("dport=", 0)?)?,
         target: address(field("src=", 1)?, field("sport=", 1)?)?,
+        source: field("dst=", 1)?.parse().ok()?,
     })
 }
 

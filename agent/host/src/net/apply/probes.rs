@@ -29,6 +29,13 @@ pub struct Probes {
     confirmed: BTreeSet<SocketAddrV4>,
 }
 
+impl Probes {
+    /// Continues from the last output of an earlier process.
+    pub fn resume(confirmed: BTreeSet<SocketAddrV4>) -> Self {
+        Self { failed: confirmed.clone(), confirmed }
+    }
+}
+
 impl Job for Probes {
     const NAME: &str = "probes";
     type Input = BTreeSet<SocketAddrV4>;
@@ -38,6 +45,10 @@ impl Job for Probes {
         let failed = steps.record("probe the replicas of services", failing(targets)).unwrap_or_default();
         self.confirmed = &self.failed & &failed;
         self.failed = failed;
+        self.confirmed.clone()
+    }
+
+    fn initial_output(&self) -> Self::Output {
         self.confirmed.clone()
     }
 

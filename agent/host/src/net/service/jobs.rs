@@ -15,6 +15,7 @@ use crate::net::apply::mdns::{self, MdnsResponder};
 use crate::net::apply::nft::Tables;
 use crate::net::apply::probes::Probes;
 use crate::net::apply::resolver::Resolver;
+use crate::net::exchange::Status;
 use crate::net::plan::Plan;
 use crate::net::plan::private::dns::DnsPlan;
 use crate::net::plan::ruleset::Table;
@@ -31,12 +32,12 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    pub fn spawn(run_dir: &RunDir, options: &Options, eventfd: &OwnedFd) -> io::Result<Self> {
+    pub fn spawn(run_dir: &RunDir, options: &Options, previous: &Status, eventfd: &OwnedFd) -> io::Result<Self> {
         Ok(Self {
             dnsmasq: Background::spawn(Dnsmasq::new(run_dir), eventfd)?,
             conntrack: Background::spawn(Conntrack::default(), eventfd)?,
             counters: Background::spawn(Counters::default(), eventfd)?,
-            probes: Background::spawn(Probes::default(), eventfd)?,
+            probes: Background::spawn(Probes::resume(previous.failed_probes.clone()), eventfd)?,
             resolver: Background::spawn(Resolver::default(), eventfd)?,
             mdns: options.names.then(|| Background::spawn(MdnsResponder::default(), eventfd)).transpose()?,
         })

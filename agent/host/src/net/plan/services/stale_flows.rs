@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use blixard_core::manifest::Protocol;
-use blixard_core::types::InstanceId;
+use blixard_core::types::{InstanceId, Subnet};
 
 use super::{Entry, Frontend};
 use crate::net::plan::Plan;
@@ -17,6 +17,8 @@ pub struct Flows {
     pub protocol: Protocol,
     pub destination: SocketAddrV4,
     pub target: SocketAddrV4,
+    /// The source that the replica sees.
+    pub source: Ipv4Addr,
 }
 
 /// What this host translates.
@@ -24,6 +26,7 @@ pub struct Flows {
 pub struct Translations {
     pub frontends: Vec<Frontend>,
     hosts: BTreeSet<IpAddr>,
+    private_subnets: Vec<Subnet>,
     /// The replicas that are about to stop, each with the time that its open requests get.
     pub leaving: BTreeMap<Ipv4Addr, Duration>,
 }
@@ -39,6 +42,7 @@ impl Translations {
         Self {
             frontends: services.frontends.clone(),
             hosts: directory.host_addresses.keys().copied().collect(),
+            private_subnets: directory.networks.values().map(|network| network.settings.subnet).collect(),
             leaving: leaving.collect(),
         }
     }
@@ -48,8 +52,16 @@ impl Translations {
         let Flows { protocol, target, .. } = flows;
         let may_finish = protocol == Protocol::Udp && self.leaving.contains_key(target.ip());
         let mut same_port = self.frontends.iter().filter(|one| self.guest_port(one, flows) == Some(target.port()));
-        !same_port.any(|one| may_finish || one.targets.contains(target.ip()))
+        let is_current = same_port.any(|one| may_finish || one.targets.contains(target.ip()));
+        (!is_current || self.lacks_masquerade(flows))
             && earlier.iter().chain(&self.frontends).any(|one| self.guest_port(one, flows).is_some())
+    }
+
+    /// Returns whether flows into a private network began while its rules were missing. No response finds its way back.
+    fn lacks_masquerade(&self, Flows { source, target, .. }: Flows) -> bool {
+        let source = IpAddr::V4(source);
+        let subnet = self.private_subnets.iter().find(|subnet| subnet.contains(IpAddr::V4(*target.ip())));
+        subnet.is_some_and(|subnet| !subnet.contains(source) || subnet.instances().contains(&source))
     }
 
     /// Returns the port to which `frontend` translates the destination of the flows.
