@@ -77,18 +77,28 @@ install_python_tools() {
       grpcio==1.86.1 opentelemetry-proto==1.46.2
 } >&2
 
+# npm can wait forever for a response that has stalled. An installation takes seconds, so a stalled one starts again.
+run_npm() {
+  for attempt in 1 2; do
+    timeout --foreground --signal=KILL 180 npm "$@" --loglevel error --no-audit --no-fund --prefer-offline && return
+    [ $? = 137 ] || break
+    say "npm did not finish within 180 s (attempt $attempt of 2)"
+  done
+  return 1
+}
+
 # Likewise installs the checkers for the web UI's scripts, and sets `page_tools`.
 install_page_tools() {
   page_tools=${CARGO_TARGET_DIR:-target}/npm/node_modules/.bin
   [ -x "$page_tools/tsc" ] ||
-    npm install --silent --no-audit --no-fund --prefix "${page_tools%/node_modules/.bin}" typescript@7.1.2 prettier@3.10.3
+    run_npm install --prefix "${page_tools%/node_modules/.bin}" typescript@7.1.2 prettier@3.10.3
 } >&2
 
 # Likewise installs the libraries in the web UI's lock file, and sets `page_libraries` to the folder with their node_modules.
 install_page_libraries() {
   page_libraries=${CARGO_TARGET_DIR:-target}/npm-libraries
   mkdir -p "$page_libraries" && cp agent/daemon/ui/package.json agent/daemon/ui/package-lock.json "$page_libraries" &&
-    npm ci --loglevel error --no-audit --no-fund --ignore-scripts --prefer-offline --prefix "$page_libraries"
+    run_npm ci --ignore-scripts --prefix "$page_libraries"
 } >&2
 
 # Likewise installs a Rust port of nixfmt, and sets `nix_tools`.
