@@ -9,7 +9,8 @@ use std::fs;
 use std::path::Path;
 
 use blixard_host::net::plan::ruleset::Table;
-use hosts::Host;
+use hosts::{Host, parse};
+use serde_json::json;
 
 /// Returns the transaction of each table that has rules.
 fn tables(host: &Host) -> Vec<String> {
@@ -41,6 +42,24 @@ fn the_rules_of_typical_hosts_are_the_reviewed_ones() {
     assert_rules(&hosts::lan(), "lan.nft");
     assert_rules(&hosts::private(), "private.nft");
     assert_rules(&hosts::firewalls(), "firewalls.nft");
+}
+
+/// The kernel takes quadratic time to install sets.
+#[test]
+fn the_most_rules_that_a_vm_can_have_add_no_sets() {
+    let rule = json!({
+        "declared": {"peers": ["db"], "tcp": [1, 3], "udp": [1, 3], "icmp": true},
+        "addresses": [["10.0.0.1", "10.0.0.1"], ["10.0.0.3", "10.0.0.3"], ["fd00::1", "fd00::1"], ["fd00::3", "fd00::3"]],
+    });
+    let [few, many] = [1, 256].map(|count| {
+        let mut host = hosts::firewalls();
+        for policy in host.directory.firewalls.policies.values_mut() {
+            policy.rules = parse(json!({"Inbound": vec![&rule; count]}));
+        }
+        tables(&host).concat().matches("{ ").count()
+    });
+    assert_ne!(few, 0);
+    assert_eq!(few, many);
 }
 
 #[test]

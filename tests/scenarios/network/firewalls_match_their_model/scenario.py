@@ -147,14 +147,6 @@ with subtest("a UDP flow ends with its rule, only a router may forge, and neithe
         assert (seen := delivered(fixed, web, frames, MAX_WAIT)) == set(expected), (own, seen)
     assert process(fixed.host, "fixed-0") == run
 
-with subtest("the most rules that a VM can have add no sets, of which the kernel cannot install many"):
-    rule = {"peers": ["@internet", "fd00::1", "fd00::3"], "tcp": [1, 3], "udp": [1, 3], "icmp": True}
-    counts = set()
-    for number in (1, 256):
-        enforce({"web": {"inbound": [rule] * number}})
-        counts.add(web.host.succeed("nft --terse list table netdev blixard-firewall | grep --count '{ .*,'"))
-    assert len(counts) == 1, counts
-
 with subtest("root on its host reaches a guest, other users need a rule, and each host counts what it decides"):
     db = guests["db"]
     db.host.succeed(f"systemd-run {db.inside('socat TCP-LISTEN:1,fork,reuseaddr EXEC:id')}")
