@@ -14,6 +14,7 @@ use clap::Args;
 use super::batch::{Batch, checked_names};
 use super::budget::within_budget;
 use super::move_target::{Target, TargetChooser};
+use super::new_volumes::wait_for_volumes;
 use super::outdated;
 use crate::client::handover::Handover;
 use crate::client::lookup::only_instance;
@@ -185,6 +186,12 @@ async fn prepare(
         // The user has not chosen this host.
         is_rebalancing: args.outdated,
     };
+    let is_up =
+        matches!(found.state(), Some(InstanceState::Starting | InstanceState::Unready | InstanceState::Running));
+    if is_up && found.disk_mib > 0 && !abandon_volumes {
+        let planned = proto::PlanOperationRequest { operation: Some(Operation::Move(request.clone())) };
+        wait_for_volumes(&found.name, options.output, async || client.plan_operation(planned.clone()).await).await?;
+    }
     Ok(PreparedMove { request, needs_plan: *abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() })
 }
 
