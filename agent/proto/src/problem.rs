@@ -137,6 +137,7 @@ problem_codes! {
     VolumeUnused = "volume-unused", Error;
     VolumeTooSmall = "volume-too-small", Error;
     VolumeUnreserved = "volume-unreserved", Error;
+    VolumesKept = "volumes-kept", Notice;
     VolumeSizeMismatch = "volume-size-mismatch", Notice;
     VolumeDamaged = "volume-damaged", Error;
     VolumeConflict = "volume-conflict", Error;

@@ -9,6 +9,8 @@ use crate::refusal::Refusal;
 use crate::state::{CachedState, Owner, Placement, State};
 use crate::types::{InstanceId, StorePath};
 
+const RENAME_ADVICE: &str = "; to use them under a new name, first follow the guide \"Rename or clone a VM\"";
+
 /// The planned change of one instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlannedChange {
@@ -90,7 +92,7 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
                         add(&id, PlannedAction::Update, why);
                     }
                 }
-                None => add(&id, PlannedAction::Start, "new instance".to_owned()),
+                None => add(&id, PlannedAction::Start, describe_new(state, &id, spec)),
                 Some(before) if *before == *spec => {}
                 Some(_) => {
                     add(&id, PlannedAction::Start, "not placed yet, and its declaration changed".to_owned());
@@ -118,14 +120,33 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
             add(&id, PlannedAction::Update, differences());
         }
     }
+    let adds_empty_vm = manifest.instances().any(|id| {
+        id.replica == 0
+            && manifest.vms[&id.vm].disk_mib > 0
+            && state.declaring_vm(&id).is_none()
+            && state.node_with_volumes(&id).is_none()
+    });
     for id in state.instances().keys() {
         let declared = manifest.vms.get(&id.vm).is_some_and(|spec| usize::from(id.replica) < spec.runners.len());
         if !declared && state.declaring_vm(id).is_some_and(|vm| vm.owner == Owner::Manifest) {
-            add(id, PlannedAction::Stop, "no longer declared".to_owned());
+            let may_be_renamed = adds_empty_vm && !manifest.vms.contains_key(&id.vm);
+            let advice = if may_be_renamed { RENAME_ADVICE } else { "" };
+            let kept =
+                state.volumes_on(id).map(|node| format!("; its volumes stay on {}{advice}", state.name_of(node)));
+            add(id, PlannedAction::Stop, format!("no longer declared{}", kept.unwrap_or_default()));
         }
     }
     planned.sort_by(|a, b| a.instance.cmp(&b.instance));
     Ok(planned)
+}
+
+/// Describes a new instance, and the data that it starts with.
+fn describe_new(state: &State, id: &InstanceId, spec: &VmSpec) -> String {
+    match state.node_with_volumes(id) {
+        _ if spec.disk_mib == 0 => "new instance".to_owned(),
+        Some(node) => format!("new instance; uses the volumes kept on {}", state.name_of(node)),
+        None => "new instance; starts empty, with new volumes".to_owned(),
+    }
 }
 
 /// Describes a change of a stopped instance that may affect its volumes.

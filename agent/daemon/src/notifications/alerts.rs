@@ -104,6 +104,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::SpoofingDetected
         | Code::FirewallFlowsFull
         | Code::TunnelFragments
+        | Code::VolumesKept
         | Code::VolumeSizeMismatch => Class::Ignored,
         Code::FailoverWithoutHost
         | Code::FailoverFrozen

@@ -1,7 +1,8 @@
 use super::*;
-use crate::command::{Command, Reply};
+use crate::command::{Command, Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, manifest, vm};
+use crate::types::NodeId;
 
 #[test]
 fn a_plan_matches_the_effect_of_applying_the_manifest() {
@@ -64,4 +65,22 @@ fn a_plan_names_both_declarations_of_an_instance_with_volumes() {
     let planned = plan(&fixture.state, &next).unwrap();
     let sizes = planned.into_iter().map(|change| change.volumes.map(|both| both.map(|declared| declared.disk_mib)));
     assert_eq!(sizes.collect::<Vec<_>>(), [Some([10, 20]), None]);
+}
+
+#[test]
+fn the_plan_of_a_rename_says_what_happens_to_the_data() {
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
+    fixture.settle();
+    let renamed = manifest(&[("postgres", VmSpec { disk_mib: 10, ..vm("postgres", 1) })]);
+    let stop = "no longer declared; its volumes stay on node1";
+    let planned = plan(&fixture.state, &renamed).unwrap();
+    assert_eq!(planned[0].why, format!("{stop}{RENAME_ADVICE}"));
+    assert_eq!(planned[1].why, "new instance; starts empty, with new volumes");
+
+    let directories = vec![VolumeDirectory { name: "postgres-0".to_owned(), ..VolumeDirectory::default() }];
+    assert_eq!(fixture.propose(Command::ReportVolumes { node: NodeId(1), directories }), Reply::Done);
+    let planned = plan(&fixture.state, &renamed).unwrap();
+    assert_eq!(planned[0].why, stop);
+    assert_eq!(planned[1].why, "new instance; uses the volumes kept on node1");
 }

@@ -103,6 +103,19 @@ impl State {
         self.retained_volumes.get(id).copied()
     }
 
+    /// Returns the instances with retained volumes that exist and that no declaration uses, each with their node.
+    pub fn unclaimed_volumes(&self) -> impl Iterator<Item = (&InstanceId, NodeId)> {
+        self.retained_volumes
+            .iter()
+            .filter(move |(id, location)| location.volumes.exist && self.volumes_on(id).is_none())
+            .map(|(id, location)| (id, location.node))
+    }
+
+    /// Returns the node with an instance's volumes, whether or not it is declared with any.
+    pub(crate) fn node_with_volumes(&self, id: &InstanceId) -> Option<NodeId> {
+        self.volume_location(id).map(|location| location.node)
+    }
+
     fn volume_location(&self, id: &InstanceId) -> Option<VolumeLocation> {
         let instance = self.instances.get(id);
         let own = instance

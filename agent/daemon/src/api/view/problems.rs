@@ -36,6 +36,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(secret::problems(state));
     problems.extend(maintenance::halted_reboots(state));
     problems.extend(volumes::late_backups(state, server::now()));
+    problems.extend(volumes::kept(state));
     problems.extend(volumes::unsaved_files(state));
     problems.extend(super::stuck_tasks::problems(state, server::now()));
     problems.extend(pending_manifests(state));

@@ -91,6 +91,22 @@ pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Probl
     })
 }
 
+/// Returns a notice for each instance whose volumes no declaration uses.
+pub fn kept(state: &State) -> impl Iterator<Item = Problem> {
+    state.unclaimed_volumes().map(move |(id, node)| {
+        let host = state.name_of(node);
+        Problem::new(
+            ProblemCode::VolumesKept,
+            Subject::Instance(&id.to_string()),
+            format!("{host} keeps the volumes of {id}, which no VM uses"),
+            format!(
+                "declare {id} with volumes to use them, or give them to another VM as in the guide \"Rename or clone a \
+                 VM\"; if the data is no longer needed, delete vms/{id} in the data directory of {host}"
+            ),
+        )
+    })
+}
+
 /// Returns a problem for each guest whose saved files exceed the size limit.
 pub fn unsaved_files(state: &State) -> impl Iterator<Item = Problem> {
     state.saved_files().iter().filter(|(_, saved)| saved.refused_bytes > 0).map(|(id, saved)| {

@@ -200,3 +200,18 @@ fn backups_are_reported_only_at_a_feature_level_that_supports_them() {
     found[0].written = Timestamp(77);
     assert_eq!(told(&fixture.state, &found), Some(Timestamp(0)));
 }
+
+#[test]
+fn volumes_are_unclaimed_until_they_are_declared_again_or_deleted() {
+    let (mut fixture, home) = running();
+    assert_eq!(fixture.state.unclaimed_volumes().count(), 0);
+    undeclare(&mut fixture);
+    assert_eq!(fixture.state.unclaimed_volumes().collect::<Vec<_>>(), [(&id("db-0"), NodeId(home))]);
+    fixture.declare(&[("db", with_volume())]);
+    assert_eq!(fixture.state.unclaimed_volumes().count(), 0);
+
+    let (mut fixture, home) = running();
+    undeclare(&mut fixture);
+    report(&mut fixture, home, &[]);
+    assert_eq!(fixture.state.unclaimed_volumes().count(), 0);
+}
