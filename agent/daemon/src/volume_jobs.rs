@@ -9,6 +9,7 @@
 //! A job that is running according to its record, but is not locked, was killed. The agent then starts its unit again,
 //! which cleans up. Neither a closed terminal nor an agent restart affects a job.
 
+pub mod host;
 pub mod plan;
 
 use std::fs::{self, File, OpenOptions, TryLockError};

@@ -1053,7 +1053,7 @@ pub struct VolumeJobSpec {
     /// For restore, rollback, restore-copy and reseed: restart the instance with the new volumes, or start it if it is stopped.
     #[prost(bool, tag = "5")]
     pub restart: bool,
-    /// For restore: the name of another VM, which gets a copy of the volumes.
+    /// For restore and rollback: the name of another VM, which gets a copy of the volumes.
     #[prost(string, tag = "6")]
     pub restore_as: ::prost::alloc::string::String,
     /// For verify: read only the latest backup.
@@ -1071,6 +1071,10 @@ pub struct VolumeJobSpec {
     /// For list-snapshots and delete-snapshot: ignore the snapshots on other hosts.
     #[prost(bool, tag = "11")]
     pub local_only: bool,
+    /// With `restore_as`: whether the copy may replace the volumes of that VM, which must be stopped. An agent that omits
+    /// this field from its job can neither do that nor copy a snapshot.
+    #[prost(bool, optional, tag = "12")]
+    pub replace: ::core::option::Option<bool>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -2,6 +2,7 @@
 
 pub mod adopt;
 mod backup;
+mod copy_as;
 pub mod import;
 mod jobs;
 pub mod meter;
@@ -159,13 +160,14 @@ Examples:
 Examples:
   blixard volume snapshots db")]
     Snapshots(snapshot::InstanceArgs),
-    /// Return the volumes of a VM to a snapshot
+    /// Return the volumes of a VM to a snapshot, or copy one
     ///
     /// The current volumes are set aside and remain on disk, and all snapshots are kept. The VM must be stopped, unless
-    /// --restart is given. The command prints which snapshot it uses, and asks on a terminal.
+    /// --restart or --as is given. The command prints which snapshot it uses, and asks on a terminal.
     #[command(after_long_help = "\
 Examples:
-  blixard volume rollback db before-migration --restart")]
+  blixard volume rollback db before-migration --restart
+  blixard volume rollback db before-migration --as db-before")]
     Rollback(snapshot::RollbackArgs),
     /// Delete a snapshot
     #[command(after_long_help = "\

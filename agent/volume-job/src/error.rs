@@ -98,10 +98,18 @@ pub enum JobError {
          --abandon-volumes`, and restore on the host where the VM then starts"
     )]
     LevelTooLow { node: String },
-    #[error("{0} already has volumes on this host\nhint: choose another name with --as")]
+    #[error("{0} already has volumes on this host\nhint: choose another name with --as, or add --replace")]
     Exists(InstanceId),
-    #[error("{0} has already run in this cluster\nhint: choose another name with --as")]
+    #[error("{0} has already run in this cluster\nhint: choose another name with --as, or stop it and add --replace")]
     Taken(InstanceId),
+    #[error("{0} cannot get a copy of its own volumes\nhint: name another VM with --as, or omit --as")]
+    CopyOntoItself(InstanceId),
+    #[error("{vm} is not stopped, so its volumes cannot be replaced\nhint: first run `blixard vm stop {vm} --wait`")]
+    RecipientRuns { vm: String },
+    #[error("the volumes of {instance} are on {node}\nhint: replace them there, or choose another name with --as")]
+    RecipientElsewhere { instance: InstanceId, node: String },
+    #[error("{host} is a witness: it offers no CPUs, so no VM can run there\nhint: restore on a host that runs VMs")]
+    Witness { host: String },
     #[error(
         "{0} has no snapshot from before the update\nhint: set snapshotBeforeUpdate for future updates, or roll back \
          without --volumes"

@@ -59,6 +59,8 @@ pub struct Job {
     local: LocalOptions,
     /// The instance whose volumes the job uses or creates.
     instance: InstanceId,
+    /// The instance whose backups and snapshots the job uses. It differs from `instance` only with `--as`.
+    source: InstanceId,
     progress: Arc<Progress>,
     recorder: Arc<Recorder>,
     hold: Mutex<Option<BackupHold>>,
@@ -72,13 +74,14 @@ impl Job {
         local: LocalOptions,
     ) -> Result<Self, StartError> {
         let spec = recorder.record().job.spec.clone().unwrap_or_default();
-        let name = if spec.restore_as.is_empty() { spec.instance.clone() } else { format!("{}-0", spec.restore_as) };
+        let name = spec.recipient();
         Ok(Self {
             cluster: Cluster::new(socket),
             volumes: VolumeDir::new(&config.node.data_dir),
             run_dir: RunDir::new(&config.node.run_dir),
             config: config.clone(),
             instance: name.parse().map_err(|_| StartError::InvalidInstance(name))?,
+            source: spec.instance.parse().map_err(|_| StartError::InvalidInstance(spec.instance.clone()))?,
             spec,
             local,
             progress: Arc::clone(&recorder.progress),

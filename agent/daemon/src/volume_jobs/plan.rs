@@ -41,7 +41,7 @@ pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpe
         None => format!("from {noun} {}", spec.name),
     };
     if !spec.restore_as.is_empty() {
-        why = format!("{why}, as {}-0", spec.restore_as);
+        why = format!("{why}, as {}", spec.recipient());
     } else if spec.restart {
         why.push_str(", with a restart");
     } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {
@@ -58,6 +58,10 @@ pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpe
         plan.warnings.extend(doubts.into_iter().flatten());
     }
     plan.warnings.extend(planned.iter().flat_map(|job| job.warnings.clone()));
+    if spec.replace == Some(true) {
+        plan.destructive = true;
+        plan.notes.push(format!("{} loses its current data. That is set aside, and stays on disk.", spec.recipient()));
+    }
     if !plan.destructive && spec.restore_as.is_empty() && point != Some(None) {
         plan.destructive = true;
         plan.notes.push("The VM loses all later writes. Its current volumes are set aside, and stay on disk.".into());
@@ -72,4 +76,24 @@ fn add_replacement(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJob
     plan.notes.push(format!("The VM loses the current data in {images}. That is set aside, and stays on disk."));
     let action = PlanStep::RESTORE.to_owned();
     plan.steps.push(PlanStep { instance: spec.instance.clone(), action, host: host.to_owned(), why });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_needs_confirmation_only_if_it_replaces_volumes() {
+        for replace in [false, true] {
+            let spec = proto::VolumeJobSpec {
+                restore_as: "staging".to_owned(),
+                replace: Some(replace),
+                ..proto::VolumeJobSpec::new(VolumeOperation::Rollback, &"db-0")
+            };
+            let mut plan = OperationPlan::default();
+            add_step(&mut plan, "alpha", &spec, None);
+            assert_eq!(plan.destructive, replace);
+            assert_eq!(plan.notes.concat().contains("staging-0 loses"), replace);
+        }
+    }
 }

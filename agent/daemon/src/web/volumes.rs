@@ -17,6 +17,7 @@ use tonic::Status;
 use super::{WebError, hosts};
 use crate::api::AuthenticatedApi;
 use crate::volume_jobs::JobId;
+use crate::volume_jobs::host::substitute;
 use crate::volume_jobs::plan::{add_step, planning};
 
 /// Timeout for a listing or a plan, and the interval at which its job is polled.
@@ -51,7 +52,7 @@ impl Point {
     }
 }
 
-/// Returns the host for a job: that of the volumes, or this one if that is dead, or is down and the job only reads.
+/// Returns the host for a job: that of the volumes, or another if that is dead, or is down and the job only reads.
 async fn host_for(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result<String, Status> {
     let status = hosts::status(api).await?;
     let instance = status.instances.iter().find(|instance| instance.name == spec.instance);
@@ -64,7 +65,7 @@ async fn host_for(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result
         .into_iter()
         .find_map(|name| status.nodes.iter().find(|node| node.name == *name));
     let usable = host.filter(|host| host.lease() != Some(LeaseState::Dead) && (host.alive || !only_reads));
-    Ok(usable.map_or_else(|| status.cluster.clone().unwrap_or_default().answered_by, |host| host.name.clone()))
+    Ok(usable.map_or_else(|| substitute(&status), |host| host.name.clone()))
 }
 
 /// Queues a job, and returns it.

@@ -33,6 +33,15 @@ pub enum Role {
     Moved,
     /// Another VM's volumes, which get new ids.
     Copy,
+    /// Like `Copy`, in place of the volumes that it has here.
+    Replacement,
+}
+
+impl Role {
+    /// Returns whether the volumes take the place of the instance's on this host, and so keep their generation.
+    pub const fn is_in_place(self) -> bool {
+        matches!(self, Self::Own | Self::Replacement)
+    }
 }
 
 /// Verified volumes that are ready to replace the current ones. Dropping this discards them.
@@ -122,22 +131,30 @@ impl Operation<'_> {
             verified.transpose().map_err(OperationError::copying(image))?;
         }
         // Whatever a host has under the name of a moved or copied instance is not that instance's data.
-        if role == Role::Own {
+        if role.is_in_place() {
             staged.carry_over()?;
         }
         staged.seal(|note| {
-            if role != Role::Own {
+            if !role.is_in_place() {
                 // Without a generation, these count as volumes that an operator added, which the next start uses.
                 let snapshots = std::mem::take(&mut note.snapshots);
                 *note = Note { backups: note.backups.damage_only(), snapshots, ..Note::default() };
             }
-            if role != Role::Copy {
-                take_identity(note, names.iter().map(|(image, name)| (name, &ids[image])), &staged);
-                note.runner = metadata.runner.clone().or(note.runner.take());
+            match role {
+                Role::Own | Role::Moved => {
+                    take_identity(note, names.iter().map(|(image, name)| (name, &ids[image])), &staged);
+                    note.runner = metadata.runner.clone().or(note.runner.take());
+                }
+                Role::Replacement => {
+                    for name in names.values() {
+                        note.retire(name);
+                    }
+                }
+                Role::Copy => {}
             }
         })?;
         let mut warnings = Vec::new();
-        for image in present.iter().filter(|_| role == Role::Own) {
+        for image in present.iter().filter(|_| role.is_in_place()) {
             let link = std::fs::read_link(self.volumes.path(&own).join(image));
             if !names.values().any(|name| name == image) {
                 warnings.push(format!("{image:?} is not in {}, and keeps its current data", backup.name));
@@ -184,7 +201,7 @@ impl Operation<'_> {
         let source = self.volumes.set_aside_path(self.instance, name)?;
         let images = match role {
             Role::Own => self.volumes.replaced_images(self.instance, name)?,
-            Role::Moved | Role::Copy => self.volumes.images(name)?.unwrap_or_default(),
+            Role::Moved | Role::Copy | Role::Replacement => self.volumes.images(name)?.unwrap_or_default(),
         };
         if images.is_empty() {
             return Err(OperationError::NoVolumes(source));

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{FileExt as _, symlink};
 
+use blixard_core::types::Generation;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
 use blixard_host::backup::restore::Role;
@@ -56,6 +57,28 @@ fn a_renamed_volume_is_restored_under_its_new_name() {
     host.write("postgres.img", "mistake");
     assert_eq!(host.restore(None).unwrap(), [""; 0]);
     assert_eq!(host.contents(), volumes(&[("postgres.img", "customers")]));
+}
+
+#[test]
+fn a_replacement_keeps_the_generation_and_sets_the_previous_volumes_aside() {
+    let (_source_dir, source) = new_host();
+    source.back_up("customers", 0);
+    let store = source.store();
+    let catalog = store.catalog(&source.progress).unwrap();
+    let (dir, host) = new_host();
+    host.back_up("experiments", 0);
+    let before = host.volumes.update_note("db-0", |note| note.since = Generation(7)).unwrap();
+    let operation = host.operation();
+    let backup = operation.choose(&catalog, None).unwrap();
+    let _staged = operation.stage(&store, backup, Role::Replacement, &Host::owner()).unwrap();
+    operation.replace_stopped(&RunDir::new(dir.path())).unwrap();
+    assert_eq!(host.contents(), volumes(&[("data.img", "customers")]));
+    assert_eq!(host.contents_of("db-0.given-up-1")["data.img"], "experiments");
+    let after = host.volumes.read_note("db-0").unwrap();
+    assert_eq!(after.since, Generation(7));
+    assert_eq!(after.backups.replaced, before.ids());
+    assert!(after.ids().is_disjoint(&source.volumes.read_note("db-0").unwrap().ids()));
+    assert!(after.fork.is_some(), "a standby must not take its copy for these volumes");
 }
 
 #[test]

@@ -114,6 +114,11 @@ impl VolumeJobSpec {
         VolumeOperation::from_label(&self.operation)
     }
 
+    /// Returns the instance whose volumes the job uses or creates.
+    pub fn recipient(&self) -> String {
+        if self.restore_as.is_empty() { self.instance.clone() } else { format!("{}-0", self.restore_as) }
+    }
+
     /// Returns what the job works on.
     pub fn subject(&self) -> &str {
         if self.instance.is_empty() { "the restic repository" } else { &self.instance }
@@ -141,6 +146,7 @@ impl VolumeJob {
     /// Returns what the job does, such as `backup of db-0`.
     pub fn title(&self) -> String {
         let spec = self.spec.clone().unwrap_or_default();
-        format!("{} of {}", spec.operation, spec.subject())
+        let title = format!("{} of {}", spec.operation, spec.subject());
+        if spec.restore_as.is_empty() { title } else { format!("{title} as {}", spec.recipient()) }
     }
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use blixard_daemon::volume_jobs::JobId;
 use blixard_daemon::volume_jobs::plan::{add_step, planning};
-use blixard_proto::api::OperationPlan;
+use blixard_proto::api::{OperationPlan, VolumeJob};
 use blixard_proto::state::JobState;
 
 use super::request::{Place, Request, Wait, print_outcome};
@@ -32,6 +32,7 @@ impl Place {
                 Err(error) if error.is_unknown_job() => None,
                 Err(error) => return Err(error),
             };
+            ensure_understood(request, point.as_ref())?;
             if let Some(job) = point.as_ref().filter(|job| job.state() != Some(JobState::Succeeded)) {
                 return print_outcome(job, options.output).map(|_| ExitCode::FAILURE);
             }
@@ -44,5 +45,37 @@ impl Place {
             return Ok(ExitCode::SUCCESS);
         }
         self.run_all(requests, wait.into(), options).await
+    }
+}
+
+/// Fails if the agent that has `planned` a copy has dropped its field `replace`. Such an agent would look for the
+/// snapshot among those of the other VM.
+fn ensure_understood(request: &Request, planned: Option<&VolumeJob>) -> Result<(), CliError> {
+    if planned.and_then(|job| job.spec.as_ref()?.replace) == request.spec.replace {
+        return Ok(());
+    }
+    Err(CliError::Rpc(tonic::Status::failed_precondition(format!(
+        "the agent of {} is too old for --replace, and for --as with a snapshot; hint: upgrade all hosts",
+        request.host
+    ))))
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_proto::api::VolumeJobSpec;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_is_not_requested_from_an_agent_that_would_misread_it() {
+        let old = VolumeJob { spec: Some(VolumeJobSpec::default()), ..VolumeJob::default() };
+        for replace in [None, Some(false), Some(true)] {
+            let spec = VolumeJobSpec { replace, ..VolumeJobSpec::default() };
+            let new = VolumeJob { spec: Some(spec.clone()), ..VolumeJob::default() };
+            let request = Request { host: "alpha".to_owned(), id: JobId::random(), spec };
+            ensure_understood(&request, Some(&new)).unwrap();
+            assert_eq!(ensure_understood(&request, Some(&old)).is_ok(), replace.is_none());
+            assert_eq!(ensure_understood(&request, None).is_ok(), replace.is_none());
+        }
     }
 }

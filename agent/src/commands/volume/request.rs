@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use blixard_core::types::{InstanceId, NodeName};
 use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::JobId;
+use blixard_daemon::volume_jobs::host::substitute;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation, VolumeState};
@@ -90,7 +91,7 @@ pub enum Access {
 }
 
 impl Place {
-    fn host(&self) -> Option<&NodeName> {
+    pub fn host(&self) -> Option<&NodeName> {
         match self {
             Self::Here(config, _) => Some(config.name()),
             Self::Units(host, _) => host.as_ref(),
@@ -145,13 +146,7 @@ impl Place {
     ) -> Result<Vec<Request>, CliError> {
         let is_copy = access == Access::Copy;
         let status = stale_status(options).await?;
-        let own = match self {
-            Self::Here(config, _) => config.name().to_string(),
-            Self::Units(Some(host), _) => host.to_string(),
-            Self::Units(None, _) => {
-                status.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default()
-            }
-        };
+        let own = self.host().map_or_else(|| substitute(&status), ToString::to_string);
         let known = list_volumes(options, Freshness::Stale).await?;
         let mut found =
             select(&known, None, &[name.to_owned()]).unwrap_or_else(|_| self.without_volumes(name, &status, &own));

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use blixard_core::types::VmName;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
-use super::request::{Access, TargetArgs, only};
+use super::copy_as::CopyAsArgs;
+use super::request::TargetArgs;
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
 use crate::options::{WaitByDefault, WriteOptions};
@@ -25,9 +25,8 @@ pub struct VolumeRestoreArgs {
     /// Restart the instance with the restored volumes, or start it if it is stopped or its host is dead
     #[arg(long)]
     restart: bool,
-    /// Create the volumes for this new VM, and leave the original unchanged
-    #[arg(long = "as", value_name = "VM", conflicts_with = "restart")]
-    copy: Option<VmName>,
+    #[command(flatten)]
+    copy: CopyAsArgs,
     #[command(flatten)]
     wait: WaitByDefault,
     #[command(flatten)]
@@ -40,12 +39,10 @@ pub struct VolumeRestoreArgs {
 
 pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
     let VolumeRestoreArgs { name, directory, at, restart, copy, wait, target, confirm, options } = args;
-    let access = if copy.is_some() { Access::Copy } else { Access::Original };
     let place = target.place(directory.as_deref(), None)?;
-    let mut request = only(place.requests_for_backups(VolumeOperation::Restore, name, access, options).await?, name)?;
+    let mut request = copy.request(&place, VolumeOperation::Restore, name, options).await?;
     request.spec.name = at.clone().unwrap_or_default();
     request.spec.restart = *restart;
-    request.spec.restore_as = copy.as_ref().map(ToString::to_string).unwrap_or_default();
-    let what = format!("restore {name}");
+    let what = copy.describe(name).unwrap_or_else(|| format!("restore {name}"));
     place.replace(vec![request], &what, *confirm, *wait, options).await
 }

@@ -6,7 +6,8 @@ use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::backup::print_listing;
-use super::request::{Access, Place, Request, only};
+use super::copy_as::CopyAsArgs;
+use super::request::{Access, Place, Request};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::{WaitByDefault, WriteOptions};
@@ -48,6 +49,8 @@ pub struct RollbackArgs {
     /// Restart the instance with the snapshot's volumes, or start it if it is stopped
     #[arg(long)]
     restart: bool,
+    #[command(flatten)]
+    copy: CopyAsArgs,
     #[command(flatten)]
     wait: WaitByDefault,
     #[command(flatten)]
@@ -103,11 +106,10 @@ pub async fn delete(args: &DeleteSnapshotArgs) -> CliResult {
 }
 
 pub async fn roll_back(args: &RollbackArgs) -> CliResult {
-    let requests =
-        OWN_HOSTS.requests_for_backups(VolumeOperation::Rollback, &args.name, Access::Original, &args.options).await?;
-    let mut request = only(named(requests, args.snapshot.as_ref().or(args.at.as_ref())), &args.name)?;
+    let mut request = args.copy.request(&OWN_HOSTS, VolumeOperation::Rollback, &args.name, &args.options).await?;
+    request.spec.name = args.snapshot.as_ref().or(args.at.as_ref()).cloned().unwrap_or_default();
     request.spec.restart = args.restart;
-    let what = format!("roll back the volumes of {}", args.name);
+    let what = args.copy.describe(&args.name).unwrap_or_else(|| format!("roll back the volumes of {}", args.name));
     OWN_HOSTS.replace(vec![request], &what, args.confirm, args.wait, &args.options).await
 }
 

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::types::{InstanceId, Timestamp};
+use blixard_core::types::Timestamp;
 use blixard_host::backup::catalog::Catalog;
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::{OperationError, REPAIR_HINT};
@@ -35,24 +35,24 @@ pub struct Target<'a> {
 impl Job {
     /// Returns the backups of the requested instance, which is not the job's instance with `--as`.
     pub(super) fn target(&self) -> Result<Target<'_>, JobError> {
-        let source: InstanceId = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
         let backups = &self.config.backups;
         let kind = TargetKind::from_name(&self.spec.target);
         let overview = self.cluster.overview()?;
         let store: Box<dyn Store> = match (&self.local.directory, kind, &backups.directory, &backups.restic) {
             // The host remembers damage by the target's path, so each target must have only one.
-            (_, Some(TargetKind::Directory), Some(path), _) => Box::new(DirectoryStore::backups(path, &source)),
+            (_, Some(TargetKind::Directory), Some(path), _) => Box::new(DirectoryStore::backups(path, &self.source)),
             (Some(path), ..) => {
                 let path: PathBuf = std::path::absolute(path).as_ref().unwrap_or(path).components().collect();
-                Box::new(DirectoryStore::backups(&path, &source))
+                Box::new(DirectoryStore::backups(&path, &self.source))
             }
-            (None, Some(TargetKind::Restic), _, Some(settings)) => {
-                Box::new(Repository::new(Client { settings, node: self.config.name(), cluster: overview.id }, &source))
-            }
+            (None, Some(TargetKind::Restic), _, Some(settings)) => Box::new(Repository::new(
+                Client { settings, node: self.config.name(), cluster: overview.id },
+                &self.source,
+            )),
             _ => return Err(JobError::Unsupported),
         };
         let is_target_damaged = overview.reports_damage_in(&store.location())
-            || self.volumes.may_inherit_damage(&source, &store.location());
+            || self.volumes.may_inherit_damage(&self.source, &store.location());
         let operation = Operation { cluster: Some(overview.id), target: kind, is_target_damaged, ..self.operation() };
         Ok(Target { store, operation })
     }

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::types::InstanceId;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
@@ -40,10 +39,9 @@ impl Job {
 
     /// Returns a warning for each host that could not be told.
     fn announce(&self, kind: TargetKind, found: &[String]) -> Result<Vec<String>, JobError> {
-        let source: InstanceId = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
         let spec = |operation| proto::VolumeJobSpec {
             target: kind.as_str().to_owned(),
-            ..proto::VolumeJobSpec::new(operation, &source)
+            ..proto::VolumeJobSpec::new(operation, &self.source)
         };
         let mut warnings = Vec::new();
         let mut start = |host: &str, spec| match self.cluster.start_job(host, spec) {
@@ -58,7 +56,7 @@ impl Job {
             }
         }
         // Only the host of the volumes reports their damaged backups, and applies their retention.
-        let homes = self.cluster.volumes(&source)?;
+        let homes = self.cluster.volumes(&self.source)?;
         if let Some(home) = homes.first().filter(|_| homes.iter().all(|home| home.node != self.config.name().as_str()))
         {
             let name = if let [only] = found { only.clone() } else { String::new() };

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::state::MOVE_TO_COPY_SINCE;
 use blixard_core::types::StorePath;
+use blixard_daemon::volume_jobs::host::is_witness;
 use blixard_host::account::AccountIds;
 use blixard_host::backup::catalog::{Backup, Catalog};
 use blixard_host::backup::error::OperationError;
@@ -32,8 +33,7 @@ impl Job {
         self.checked_role()?;
         let catalog = store.catalog(&self.progress)?;
         // With `--as`, the job's instance is not the one whose history is remembered.
-        let source = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
-        let target = Target { store, operation: Operation { instance: &source, ..operation } };
+        let target = Target { store, operation: Operation { instance: &self.source, ..operation } };
         let chosen = target.operation.choose(&catalog, self.name())?;
         let newer = catalog.passed_over(chosen, target.operation.cluster).filter(|_| self.name().is_none());
         let warnings = Vec::from_iter(newer.map(|Backup { name, .. }| {
@@ -47,7 +47,12 @@ impl Job {
         if let Some(shown) = self.cluster.instance(&self.instance)? {
             self.ensure_not_shared(&shown.runner)?;
         }
-        self.role()
+        let role = self.role()?;
+        let own = self.config.name().as_str();
+        if self.cluster.overview()?.hosts.iter().any(|host| host.name == own && is_witness(host)) && !self.is_home() {
+            return Err(JobError::Witness { host: own.to_owned() });
+        }
+        Ok(role)
     }
 
     /// Restores from `target`, whose entries are each a `noun`.
@@ -61,7 +66,7 @@ impl Job {
             return Err(OperationError::Changed.into());
         }
         let source = match role {
-            Role::Copy => format!("{noun} {} of {}", backup.name, self.spec.instance),
+            Role::Copy | Role::Replacement => format!("{noun} {} of {}", backup.name, self.spec.instance),
             Role::Own | Role::Moved => format!("{noun} {}", backup.name),
         };
         let mut outcome = self.put_in_place(staged, role, &source)?;
@@ -85,7 +90,7 @@ impl Job {
             if !self.replace_stopped()? {
                 return Err(JobError::NotReplaced(self.instance.clone()));
             }
-            if role == Role::Own {
+            if role.is_in_place() {
                 self.ensure_not_moved()?;
             }
             self.wait_until_reported()?;
@@ -187,13 +192,7 @@ impl Job {
         let instance = self.instance.clone();
         let own = self.config.name();
         if !self.spec.restore_as.is_empty() {
-            match self.cluster.obstacle_to_new_volumes(&instance, own)? {
-                Some(ImportError::Taken { .. }) => return Err(JobError::Taken(instance)),
-                Some(obstacle) => return Err(JobError::Import(obstacle)),
-                None => {}
-            }
-            let is_new = self.volumes.images(&instance.to_string())?.is_some_and(|images| images.is_empty());
-            return if is_new { Ok(Role::Copy) } else { Err(JobError::Exists(instance)) };
+            return self.role_under_other_name();
         }
         self.ensure_not_moving()?;
         let mut homes =
@@ -215,6 +214,42 @@ impl Job {
                 None => JobError::Lost { instance, node },
             }),
             _ => Ok(Role::Moved),
+        }
+    }
+
+    /// Like [`Self::role`], for the volumes of another instance.
+    fn role_under_other_name(&self) -> Result<Role, JobError> {
+        let instance = self.instance.clone();
+        let own = self.config.name();
+        // A stopped instance is tied to its host even if it has never created its volumes.
+        let home = self.cluster.instance(&instance)?.map(|shown| shown.volumes_host);
+        let other_home = home.filter(|node| !node.is_empty() && node != own.as_str());
+        let is_taken = match self.cluster.obstacle_to_new_volumes(&instance, own)? {
+            Some(ImportError::Taken { .. }) => true,
+            Some(obstacle) => return Err(JobError::Import(obstacle)),
+            None => other_home.is_some(),
+        };
+        if !is_taken && self.volumes.images(&instance.to_string())?.is_some_and(|images| images.is_empty()) {
+            return Ok(Role::Copy);
+        }
+        if instance == self.source {
+            return Err(JobError::CopyOntoItself(instance));
+        }
+        if self.spec.replace != Some(true) {
+            return Err(if is_taken { JobError::Taken(instance) } else { JobError::Exists(instance) });
+        }
+        self.ensure_not_moving()?;
+        self.ensure_stopped().map_err(|error| match error {
+            JobError::Operation(OperationError::Running { .. }) => {
+                JobError::RecipientRuns { vm: instance.vm.to_string() }
+            }
+            other => other,
+        })?;
+        let mut elsewhere = self.cluster.volumes(&instance)?;
+        elsewhere.retain(|found| found.node != own.as_str() && found.state() != Some(VolumeState::Unused));
+        match elsewhere.pop().map(|found| found.node).or(other_home) {
+            Some(node) => Err(JobError::RecipientElsewhere { instance, node }),
+            None => Ok(Role::Replacement),
         }
     }
 

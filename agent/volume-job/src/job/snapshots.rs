@@ -22,7 +22,7 @@ impl Job {
     /// Lists the snapshots of all hosts, and returns a warning for each host that does not respond.
     fn find_snapshots(&self) -> Result<(AllSnapshots<'_>, Vec<String>), JobError> {
         let own = self.config.name();
-        let mut listings = Listings::from([(own.clone(), HostListing::read(&self.volumes, &self.instance)?)]);
+        let mut listings = Listings::from([(own.clone(), HostListing::read(&self.volumes, &self.source)?)]);
         let members = if self.spec.local_only { Vec::new() } else { self.cluster.overview()?.hosts };
         let names = |is_alive: bool| {
             let hosts = members.iter().filter(move |host| host.alive == is_alive && host.name != own.as_str());
@@ -32,7 +32,7 @@ impl Job {
         let mut warnings: Vec<_> =
             unreachable.iter().map(|host| format!("{host} is unreachable, and may have further snapshots")).collect();
         let others: Vec<_> = names(true).collect();
-        for (host, reply) in others.iter().zip(self.cluster.host_snapshots(&others, &self.instance)?) {
+        for (host, reply) in others.iter().zip(self.cluster.host_snapshots(&others, &self.source)?) {
             let reply = reply.map_err(|status| status.message().to_owned());
             match reply.and_then(|listing| serde_json::from_slice(&listing).map_err(|error| error.to_string())) {
                 Ok(listing) => drop(listings.insert(host.clone(), listing)),
@@ -42,8 +42,8 @@ impl Job {
                 }
             }
         }
-        self.volumes.index_snapshots(&self.instance, own, &listings);
-        if self.volumes.has_index(&self.instance) {
+        self.volumes.index_snapshots(&self.source, own, &listings);
+        if self.volumes.has_index(&self.source) {
             listings.iter_mut().filter(|(host, _)| *host != own).for_each(|(_, listing)| listing.forget_index());
         }
         if !self.spec.local_only {

@@ -275,6 +275,16 @@ def _(block):
         run(line.replace("2026-12-21T02-00-05Z", alpha.succeed("ls /mnt/backup/db-0").split()[-1]))
 
 
+@prepares("--as staging --replace")
+def _(block):
+    alpha.succeed("blixard volume restore db --as staging")
+    create_vm("staging")
+    assert "blixard vm stop staging" in alpha.fail("blixard volume restore db --as staging --replace 2>&1")
+    run(block)
+    wait_for_state(alpha, "staging-0", "running")
+    alpha.succeed("test -e /var/lib/blixard/vms/staging-0.given-up-1/data.img", "blixard vm rm staging")
+
+
 @prepares("volume snapshot", "volume rollback", "volume delete-snapshot")
 def _(block):
     alpha.succeed("rm -rf /var/lib/blixard/vms/.snapshots")

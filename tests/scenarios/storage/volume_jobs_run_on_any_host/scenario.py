@@ -242,6 +242,8 @@ with subtest("a copy for another VM leaves the original alone"):
     alpha.succeed(f"blixard volume backup {near}", f"blixard volume restore {near} --as old")
     assert alpha.succeed(f"head -n 1 {VMS}/old-0/data.img").strip() == "orders" and process(alpha, near) == other
     assert "already has volumes" in alpha.fail(f"blixard volume restore {near} --as old 2>&1")
+    assert "its own volumes" in alpha.fail("blixard volume rollback old --as old --replace 2>&1")
+    assert wait_for_problem(alpha, "volumes-kept")["severity"] == "notice"
 
 with subtest("the hinted commands replace backups that have vanished"):
     follow_hint(alpha, wait_for_problem(alpha, "backup-missing"), "volume backup", "volume verify")

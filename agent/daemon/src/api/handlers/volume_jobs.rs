@@ -2,7 +2,7 @@
 
 use blixard_core::command::AuditAction;
 use blixard_core::limits;
-use blixard_core::types::{InstanceId, NodeName, VmName};
+use blixard_core::types::{InstanceId, NodeName};
 use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
@@ -52,6 +52,8 @@ impl Service {
                 "{host} already has {MAX_ACTIVE_JOBS} volume jobs; hint: `blixard volume jobs` shows their progress"
             )));
         }
+        let copying =
+            (!spec.restore_as.is_empty()).then(|| format!("give {} a copy of the volumes of", spec.recipient()));
         let record = JobRecord::new(&host, &id, spec, JobState::Queued);
         let failed = |error| Status::internal(error_chain(&error));
         let lock =
@@ -60,7 +62,7 @@ impl Service {
         drop(lock);
         self.volume_job_added.notify_one();
         if let Some(words) = audit_text(operation) {
-            self.record_action(job_action(words, instance.as_ref()));
+            self.record_action(job_action(copying.as_deref().unwrap_or(words), instance.as_ref()));
         }
         Ok(record.job)
     }
@@ -112,7 +114,7 @@ fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, Option<Inst
     }
     check_size(limits::NAME, "target", spec.target.len())?;
     if !spec.restore_as.is_empty() {
-        parse::<VmName>(&spec.restore_as)?;
+        VmScope::current().require_vm(&spec.restore_as)?;
     }
     for peer in &spec.peers {
         parse::<NodeName>(&peer.host).and(parse_id(&peer.id))?;

@@ -28,7 +28,7 @@ pub struct AllSnapshots<'a> {
 
 impl<'a> AllSnapshots<'a> {
     pub fn new(job: &'a Job, located: Vec<Located>) -> Self {
-        Self { job, own: job.operation().snapshots(), located }
+        Self { job, own: DirectoryStore::snapshots(&job.volumes, &job.source), located }
     }
 
     pub fn located(&self) -> &[Located] {
@@ -62,7 +62,7 @@ impl Store for AllSnapshots<'_> {
 
     fn catalog(&self, _: &Progress) -> Result<Catalog, OperationError> {
         let entries = self.located.iter().map(|found| found.entry.clone()).collect();
-        Ok(Catalog::new(self.location(), format!("snapshot of {}", self.job.instance), entries))
+        Ok(Catalog::new(self.location(), format!("snapshot of {}", self.job.source), entries))
     }
 
     fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
@@ -111,7 +111,7 @@ impl Store for AllSnapshots<'_> {
         found.damage.clone().map_or(Ok(()), |reason| Err(damaged(reason)))?;
         let request = proto::ReadSnapshotRequest {
             host: found.stored.host.to_string(),
-            instance: self.job.instance.to_string(),
+            instance: self.job.source.to_string(),
             name: found.stored.name.clone(),
             image: image.to_owned(),
             offset: 0,

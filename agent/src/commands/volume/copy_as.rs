@@ -1,0 +1,54 @@
+//! `--as` and `--replace`, with which a restore or rollback gives the volumes to another VM.
+
+use blixard_core::types::VmName;
+use blixard_proto::api::Freshness;
+use blixard_proto::state::{VolumeOperation, VolumeState};
+use clap::Args;
+
+use super::list_volumes;
+use super::request::{Access, Place, Request, only, stale_status};
+use crate::error::CliError;
+use crate::options::WriteOptions;
+
+#[derive(Args, Debug)]
+pub struct CopyAsArgs {
+    /// Give the volumes to this other VM, and leave the original unchanged
+    #[arg(long = "as", value_name = "VM", conflicts_with = "restart")]
+    copy: Option<VmName>,
+    /// With --as: set aside any volumes of the other VM, which must be stopped
+    #[arg(long, requires = "copy", conflicts_with = "restart")]
+    replace: bool,
+}
+
+impl CopyAsArgs {
+    /// Returns the request to restore or roll back `name`. A replacement runs on the host of the volumes that it replaces.
+    pub async fn request(
+        &self,
+        place: &Place,
+        operation: VolumeOperation,
+        name: &str,
+        options: &WriteOptions,
+    ) -> Result<Request, CliError> {
+        let access = if self.copy.is_some() { Access::Copy } else { Access::Original };
+        let mut request = only(place.requests_for_backups(operation, name, access, options).await?, name)?;
+        let Some(vm) = &self.copy else { return Ok(request) };
+        request.spec.restore_as = vm.to_string();
+        request.spec.replace = (self.replace || operation == VolumeOperation::Rollback).then_some(self.replace);
+        if self.replace && place.host().is_none() {
+            let recipient = request.spec.recipient();
+            let mut known = list_volumes(options, Freshness::Linearizable).await?;
+            known.retain(|found| found.instance == recipient && found.state() != Some(VolumeState::Unused));
+            let declared = stale_status(options).await?.instances.into_iter().find(|shown| shown.name == recipient);
+            let assigned = declared.map(|shown| shown.volumes_host).filter(|host| !host.is_empty());
+            if let Some(home) = known.pop().map(|found| found.node).or(assigned) {
+                request.host = home;
+            }
+        }
+        Ok(request)
+    }
+
+    /// Returns the operation in words, if it makes a copy of `name`.
+    pub fn describe(&self, name: &str) -> Option<String> {
+        self.copy.as_ref().map(|vm| format!("copy the volumes of {name} to {vm}"))
+    }
+}
