@@ -16,6 +16,7 @@ pub mod power_off;
 pub mod reconciler;
 pub mod telemetry;
 pub mod usage;
+pub mod vm_start;
 pub mod volume_jobs;
 mod volume_status;
 pub mod web;

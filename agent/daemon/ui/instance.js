@@ -86,7 +86,8 @@ function summary(shown) {
     <div class="row last">
       ${node && actionButton("restart", [instanceSubject(name)])}
       ${(node || volumes_host) && actionButton("move", [instanceSubject(name)])}
-      ${actionButton(!node && state === "stopped" ? "start" : "stop", [vmSubject(vm)])}
+      ${["stopped", "failed"].includes(state) && actionButton("start", [vmSubject(vm)])}
+      ${(node || state !== "stopped") && actionButton("stop", [vmSubject(vm)])}
       ${node && state !== "unknown" && actionButton("force-off", [vmSubject(vm)])}
     </div>`;
 }

@@ -134,6 +134,8 @@ Examples:
   blixard vm rm scratch")]
     Create(Box<CreateArgs>),
     /// Start a stopped VM
+    ///
+    /// This also starts instances that have powered themselves off or failed. Running instances are not affected.
     #[command(after_long_help = "\
 Examples:
   blixard vm start web

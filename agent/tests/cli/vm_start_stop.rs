@@ -2,6 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
+use blixard_core::types::Exit;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, runner, wait_for};
 
@@ -26,6 +27,16 @@ async fn start_hung_guest() -> Fixture {
     let fixture = Fixture::start().await;
     fixture.host.units.state().ignores_shutdown = true;
     fixture.ok(&create("zone=a", &[&runner("web-0")]));
+    fixture.ok(&["vm", "start", "web", "--wait"]);
+    fixture
+}
+
+/// Returns a cluster that runs `web`, whose instances stay down once they exit.
+async fn start_without_restarts(runners: &[&str]) -> Fixture {
+    let fixture = Fixture::start().await;
+    let mut arguments = create("zone=a", runners);
+    arguments.extend(["--restart", "never"]);
+    fixture.ok(&arguments);
     fixture.ok(&["vm", "start", "web", "--wait"]);
     fixture
 }
@@ -72,6 +83,30 @@ async fn start_and_stop_wait_for_every_instance() {
     for command in ["start", "stop"] {
         assert_eq!(fixture.run(&["vm", command, "web", "--timeout", "1s"]).0, 2, "--timeout requires --wait");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_runs_an_exited_instance_again_and_spares_the_others() {
+    let fixture = start_without_restarts(&[&runner("web-0"), &runner("web-1")]).await;
+    for (code, state) in [(0, "stopped"), (1, "failed")] {
+        fixture.host.units.exit_vm("web-0", Exit::Exited(code));
+        fixture.agent.wait_for_status("the exit", |status| status.instances[0].state == state).await;
+        assert!(fixture.ok(&["vm", "start", "web", "--wait"]).ends_with("web is running\n"));
+    }
+    assert!(!fixture.host.units.state().requests.iter().any(|request| request == "stop web-1"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_runs_an_exited_instance_that_has_left_its_host() {
+    let fixture = start_without_restarts(&[&runner("web-0")]).await;
+    fixture.host.units.exit_vm("web-0", Exit::Exited(0));
+    fixture.agent.wait_for_status("the exit", |status| status.instances[0].state == "stopped").await;
+    fixture.ok(&["node", "cordon", "alpha"]);
+    assert!(fixture.fails(&["vm", "start", "web"]).contains("blixard node uncordon alpha"));
+    assert_eq!(fixture.run(&["node", "drain", "alpha", "--no-wait"]).0, 0);
+    fixture.agent.wait_for_status("the drain", |status| status.instances[0].node.is_empty()).await;
+    fixture.ok(&["node", "uncordon", "alpha"]);
+    assert!(fixture.ok(&["vm", "start", "web", "--wait"]).ends_with("web is running\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,6 +11,7 @@ use super::volumes::{self, Point};
 use super::{WebError, details};
 use crate::api::AuthenticatedApi;
 use crate::power_off::power_off;
+use crate::vm_start::start_vm;
 
 /// A web UI action. None abandons volumes; that requires the CLI.
 #[derive(Deserialize)]
@@ -79,8 +80,8 @@ pub(super) async fn act(
             api.client().restart_instance(proto::RestartInstanceRequest { instance, force: false }).await.map(drop)
         }
         Action::Move { instance, to } => move_instance(&api, instance, to).await,
-        Action::Start { vm } => api.client().set_vm_running(set_running(vm, true)).await.map(drop),
-        Action::Stop { vm } => api.client().set_vm_running(set_running(vm, false)).await.map(drop),
+        Action::Start { vm } => start_vm(&api.client(), &vm).await,
+        Action::Stop { vm } => api.client().set_vm_running(stop(vm)).await.map(drop),
         Action::ForceOff { vm } => force_off(&api, vm).await,
         Action::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
         Action::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
@@ -108,7 +109,7 @@ pub(super) async fn plan(
         }
         Action::Reboot { host, .. } => Operation::BeginReboots(reboot(host, None)),
         Action::ConfirmDead { host } => Operation::ConfirmDead(confirm_dead(host)),
-        Action::Stop { vm } | Action::ForceOff { vm } => Operation::SetVmRunning(set_running(vm, false)),
+        Action::Stop { vm } | Action::ForceOff { vm } => Operation::SetVmRunning(stop(vm)),
         Action::Restore(point) => return Ok(Json(volumes::plan(&api, &point.restore()).await?)),
         _ => return Err(Status::invalid_argument("this action has no plan").into()),
     };
@@ -116,8 +117,8 @@ pub(super) async fn plan(
     Ok(Json(api.client().plan_operation(request).await?.into_inner()))
 }
 
-fn set_running(name: String, running: bool) -> proto::SetVmRunningRequest {
-    proto::SetVmRunningRequest { name, running }
+fn stop(name: String) -> proto::SetVmRunningRequest {
+    proto::SetVmRunningRequest { name, running: false }
 }
 
 fn reboot(host: String, down_vms: Option<Vec<String>>) -> proto::BeginRebootsRequest {
@@ -151,7 +152,7 @@ async fn set(
 /// Stops a VM without waiting for its guests, like `blixard vm stop --force`.
 async fn force_off(api: &AuthenticatedApi, vm: String) -> Result<(), Status> {
     let mut client = api.client();
-    client.set_vm_running(set_running(vm.clone(), false)).await?;
+    client.set_vm_running(stop(vm.clone())).await?;
     let result = power_off(&client, &vm).await;
     result.map_err(|error| Status::unavailable(format!("{error}\nhint: the ordinary stop is still in effect")))
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blixard_core::types::VmName;
 use blixard_daemon::power_off::power_off;
+use blixard_daemon::vm_start::start_vm;
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
@@ -59,7 +60,7 @@ pub async fn start(args: &StartArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let names = checked_vms(&mut client, names).await?;
     let mut batch = Batch::new("start", names.len(), options.output);
-    let requested = batch.each(&names, async |name| request(&mut client, name, InstanceState::Running).await).await?;
+    let requested = batch.each(&names, async |name| request_start(&client, name).await).await?;
     let complete = async |name: &VmName| {
         if !wait.waits() {
             return options.output.print_message(&format!("{name} is being started"));
@@ -77,7 +78,7 @@ pub async fn stop(args: &StopArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let names = checked_vms(&mut client, names).await?;
     let mut batch = Batch::new("stop", names.len(), options.output);
-    let requested = batch.each(&names, async |name| request(&mut client, name, InstanceState::Stopped).await).await?;
+    let requested = batch.each(&names, async |name| request_stop(&mut client, name).await).await?;
     let complete = async |name: &VmName| {
         if *force {
             power_off(&client, name.as_str()).await.map_err(|error| {
@@ -98,9 +99,13 @@ pub async fn stop(args: &StopArgs) -> CliResult {
     batch.finish()
 }
 
-/// Records `goal` as the desired state of a VM, and returns the VM's name.
-async fn request(client: &mut Client, name: &VmName, goal: InstanceState) -> Result<VmName, CliError> {
-    let request = proto::SetVmRunningRequest { name: name.to_string(), running: goal == InstanceState::Running };
+async fn request_start(client: &Client, name: &VmName) -> Result<VmName, CliError> {
+    start_vm(client, name.as_str()).await.map_err(CliError::Rpc)?;
+    Ok(name.clone())
+}
+
+async fn request_stop(client: &mut Client, name: &VmName) -> Result<VmName, CliError> {
+    let request = proto::SetVmRunningRequest { name: name.to_string(), running: false };
     client.set_vm_running(request).await.map_err(CliError::Rpc)?;
     Ok(name.clone())
 }

@@ -1,0 +1,58 @@
+//! The client's part of a start, for the CLI and the web UI.
+//!
+//! The VM of a guest that has powered itself off still counts as started, so `SetVmRunning` alone does not affect it.
+
+use blixard_proto::api as proto;
+use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::state::InstanceState;
+use tonic::Status;
+
+use crate::power_off::Transport;
+
+/// Starts `vm`, including the instances that have exited. Its other instances are not affected.
+///
+/// # Errors
+/// An instance stays down.
+pub async fn start_vm(client: &ApiClient<impl Transport>, vm: &str) -> Result<(), Status> {
+    let mut client = client.clone();
+    // The status is read first, so that a guest that exits right after this start does not run twice.
+    let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
+    let status = client.status(request).await?.into_inner();
+    let has_quorum = status.cluster.is_some_and(|cluster| cluster.quorum);
+    let instances: Vec<_> = status.instances.into_iter().filter(|instance| instance.vm == vm).collect();
+    let (unplaced, placed): (Vec<_>, Vec<_>) =
+        instances.iter().filter(|instance| has_exited(instance)).partition(|instance| instance.node.is_empty());
+
+    // An instance without a host cannot be restarted. Only a stop of its whole VM clears its exit.
+    let needs_stop = has_quorum && !unplaced.is_empty() && unplaced.len() == instances.len();
+    if needs_stop {
+        client.set_vm_running(proto::SetVmRunningRequest { name: vm.to_owned(), running: false }).await?;
+    }
+    client.set_vm_running(proto::SetVmRunningRequest { name: vm.to_owned(), running: true }).await?;
+    if needs_stop || (placed.is_empty() && unplaced.is_empty()) {
+        return Ok(());
+    }
+    if !has_quorum {
+        // The status is stale, so these instances may be running again.
+        return Err(Status::unavailable(format!("cannot start {vm}: the cluster had no quorum\nhint: try again")));
+    }
+    let mut result = match unplaced.first() {
+        None => Ok(()),
+        Some(instance) => Err(Status::failed_precondition(format!(
+            "cannot start {} alone: it has exited and has left its host\nhint: stop all replicas with \
+             `blixard vm stop {vm} --wait`, then run `blixard vm start {vm}`",
+            instance.name
+        ))),
+    };
+    for instance in placed {
+        let request = proto::RestartInstanceRequest { instance: instance.name.clone(), force: false };
+        let restarted = client.restart_instance(request).await;
+        result = result.and(restarted.map(drop));
+    }
+    result
+}
+
+/// Returns whether an instance is down on its own. One that a user or the fence has stopped has no time of exit.
+fn has_exited(instance: &proto::Instance) -> bool {
+    matches!(instance.state(), Some(InstanceState::Stopped | InstanceState::Failed)) && instance.since != 0
+}
