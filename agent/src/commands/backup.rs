@@ -13,7 +13,7 @@ use blixard_sys::durable::NewFile;
 use blixard_sys::duration::age;
 use clap::Args;
 
-use super::offline::{OfflineArgs, absent_hosts_warning, confirm, short_id};
+use super::offline::{Confirmation, OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::connect;
 use crate::error::{BackupError, CliError, CliResult};
 use crate::options::ReadOptions;
@@ -36,9 +36,8 @@ pub struct RestoreArgs {
     /// Replace the host of the same name in the backup; that host must be powered off, and its volumes are lost
     #[arg(long)]
     replace: bool,
-    /// Cluster ID, as shown by `blixard status`; skips the confirmation prompt
-    #[arg(long, value_name = "CLUSTER")]
-    confirm: Option<String>,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 pub async fn backup(args: &BackupArgs) -> CliResult {
@@ -82,7 +81,7 @@ pub fn restore(args: &RestoreArgs) -> CliResult {
     let cluster = restorable.cluster();
     let output = args.offline.output;
     output.print_progress(&warning(&restorable))?;
-    confirm(cluster, args.confirm.as_deref(), output)?;
+    confirm(cluster, &args.confirmation, output)?;
     let epoch = restorable.restore(args.replace).map_err(CliError::Recovery)?;
     let cluster = short_id(cluster);
     let epoch = epoch.number;

@@ -14,7 +14,7 @@ use tonic::Status;
 use tower::ServiceExt as _;
 
 use super::backup::{BackupArgs, RestoreArgs, backup, restore};
-use super::offline::{OfflineArgs, absent_hosts_warning, confirm, short_id};
+use super::offline::{Confirmation, OfflineArgs, absent_hosts_warning, confirm, short_id};
 use super::shutdown::{ShutdownArgs, shutdown};
 use crate::client::lookup::get_status;
 use crate::client::{connect, connection};
@@ -139,9 +139,8 @@ Examples:
 pub struct RecoverArgs {
     #[command(flatten)]
     offline: OfflineArgs,
-    /// Cluster ID, as shown by `blixard status`; skips the confirmation prompt
-    #[arg(long, value_name = "CLUSTER")]
-    confirm: Option<String>,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 pub async fn run(command: &ClusterCommand) -> CliResult {
@@ -220,7 +219,7 @@ fn recover(args: &RecoverArgs) -> CliResult {
     let cluster = survivor.cluster();
     let output = args.offline.output;
     output.print_progress(&warning(&survivor))?;
-    confirm(cluster, args.confirm.as_deref(), output)?;
+    confirm(cluster, &args.confirmation, output)?;
     let epoch = survivor.recover().map_err(CliError::Recovery)?;
     output.print_message(&format!(
         "cluster {} is in epoch {}; start the agent with `systemctl start blixard`",

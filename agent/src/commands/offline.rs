@@ -56,8 +56,23 @@ pub fn absent_hosts_warning(state: &State, is_other: impl Fn(NodeId, &Node) -> b
     text
 }
 
-/// Requires the user to confirm by giving the cluster id.
-pub fn confirm(cluster: ClusterId, given: Option<&str>, output: OutputFormat) -> Result<(), CliError> {
+/// The options that replace the prompt for the cluster id.
+#[derive(Args, Debug)]
+pub struct Confirmation {
+    /// Cluster ID, as shown by `blixard status`; skips the confirmation prompt
+    #[arg(long, value_name = "CLUSTER")]
+    confirm: Option<String>,
+    /// Skip the confirmation prompt without naming the cluster
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Requires the cluster id or `--yes`. A wrong id is refused even with `--yes`.
+pub fn confirm(cluster: ClusterId, options: &Confirmation, output: OutputFormat) -> Result<(), CliError> {
+    let given = options.confirm.as_deref();
+    if options.yes && given.is_none() {
+        return Ok(());
+    }
     let short = short_id(cluster);
     let mut named = given.unwrap_or_default().to_owned();
     if given.is_none() {

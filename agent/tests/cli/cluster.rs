@@ -29,7 +29,7 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     agent.stop().await;
 
     for given in ["", "1", &cluster[..7], "00000000"] {
-        let (code, out, err) = run(&["cluster", "recover", "--config", &config, "--confirm", given]);
+        let (code, out, err) = run(&["cluster", "recover", "--config", &config, "--confirm", given, "--yes"]);
         assert_eq!(code, 1, "{given}: {err}");
         assert!(out.contains(&format!("This recovers cluster {cluster} with alpha as its only server")));
         assert!(out.contains("raft.epoch-1"), "{out}");
@@ -55,7 +55,7 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     let missing = expect_error(&["cluster", "recover", "--config", &config, "--confirm", cluster], 1);
     assert!(missing.contains("--secret-file"), "{missing}");
     let secret = secret.display().to_string();
-    let named = ["cluster", "recover", "--config", &config, "--confirm", cluster, "--secret-file", &secret];
+    let named = ["cluster", "recover", "--config", &config, "--yes", "--secret-file", &secret];
     assert_eq!(run(&named).0, 0);
     let (code, out, err) = run(&["cluster", "rejoin", "--config", &config]);
     assert_eq!((code, &*err), (0, ""));

@@ -78,7 +78,7 @@ async fn start_and_stop_wait_for_every_instance() {
     assert_eq!(fixture.host.units.state().observed.vms.len(), 2);
     assert!(fixture.ok(&["vm", "stop", "web", "--wait", "--timeout", "10m"]).ends_with("web is stopped\n"));
     assert!(fixture.host.units.state().observed.vms.is_empty());
-    assert_eq!(fixture.ok(&["vm", "stop", "web", "--force"]), "web is stopped\n");
+    assert_eq!(fixture.ok(&["vm", "stop", "web", "--force", "--yes"]), "web is stopped\n");
     assert_eq!(powered_off(&fixture.host), 0);
     for command in ["start", "stop"] {
         assert_eq!(fixture.run(&["vm", command, "web", "--timeout", "1s"]).0, 2, "--timeout requires --wait");

@@ -48,6 +48,9 @@ pub struct StopArgs {
     /// Power off immediately, without a guest shutdown; unsaved data is lost. Implies --wait
     #[arg(long)]
     force: bool,
+    /// Accepted for scripts; this command never asks for confirmation
+    #[arg(long, short)]
+    yes: bool,
     /// Maximum time to wait, such as 90s or 10m; the stop continues afterwards [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = duration, allow_hyphen_values = true, requires = "waits")]
     timeout: Option<Duration>,
@@ -74,7 +77,7 @@ pub async fn start(args: &StartArgs) -> CliResult {
 }
 
 pub async fn stop(args: &StopArgs) -> CliResult {
-    let StopArgs { names, wait, force, timeout, options } = args;
+    let StopArgs { names, wait, force, yes: _yes, timeout, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let names = checked_vms(&mut client, names).await?;
     let mut batch = Batch::new("stop", names.len(), options.output);
