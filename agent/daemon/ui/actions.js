@@ -30,6 +30,12 @@ const ACTIONS = {
     effect: "The host will be drained and then rebooted. VMs that cannot leave it are down until it is back.",
     plan: "required",
   },
+  "cancel-reboot": {
+    title: "Cancel reboot",
+    heading: () => "Cancel the reboots of all hosts",
+    call: "EndReboots",
+    effect: "No further host will be drained or rebooted. A host that is already shutting down still reboots.",
+  },
   "confirm-dead": {
     title: "Confirm dead",
     heading: (host) => `Confirm that ${host} is dead`,

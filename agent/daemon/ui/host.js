@@ -43,9 +43,7 @@ export function HostView({ name }) {
 function queuedReboot(name) {
   const reboots = cluster.status?.reboots;
   if (!reboots?.left.includes(name) || reboots.now === name || reboots.halted) return null;
-  return html`<${Panel} title="Reboot queued">
-    This host will be drained and rebooted. To cancel that, run <code>blixard rollout end</code>.
-  <//>`;
+  return html`<${Panel} title="Reboot queued">This host will be drained and rebooted.<//>`;
 }
 
 /** @param {Host} host */
@@ -54,6 +52,7 @@ function offeredActions({ name, alive, availability, held }) {
   // The host is rebooting, and is uncordoned when it returns.
   if (!alive && reboots?.now === name && !reboots.halted) return [];
   const reboot = alive ? ["reboot"] : [];
+  if (reboots?.now === name || reboots?.left.includes(name)) reboot.push("cancel-reboot");
   if (availability === "active") return ["cordon", "drain", ...reboot];
   // Draining again shows the current plan, and accepts its downtime.
   const mayDrain = availability === "cordoned" || (availability === "draining" && held > 0);

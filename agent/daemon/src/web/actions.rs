@@ -32,6 +32,7 @@ pub(super) enum Action {
         host: String,
         down_vms: Option<Vec<String>>,
     },
+    CancelReboot,
     ConfirmDead {
         host: String,
     },
@@ -75,6 +76,7 @@ pub(super) async fn act(
         Action::Drain { host, down_vms } => set(&api, host, Availability::Draining, down_vms).await,
         Action::Uncordon { host } => set(&api, host, Availability::Active, None).await,
         Action::Reboot { host, down_vms } => api.client().begin_reboots(reboot(host, down_vms)).await.map(drop),
+        Action::CancelReboot => api.client().end_reboots(proto::EndRebootsRequest {}).await.map(drop),
         Action::ConfirmDead { host } => api.client().confirm_dead(confirm_dead(host)).await.map(drop),
         Action::Restart { instance } => {
             api.client().restart_instance(proto::RestartInstanceRequest { instance, force: false }).await.map(drop)
@@ -165,4 +167,15 @@ async fn move_instance(api: &AuthenticatedApi, instance: String, to: String) -> 
         response.into_inner().message().await?;
     }
     api.client().r#move(proto::MoveRequest { instance, to, ..<_>::default() }).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cancellation_of_a_reboot_ignores_the_fields_that_every_dialog_sends() {
+        let sent = r#"{"action": "cancel-reboot", "to": "", "host": "beta"}"#;
+        assert!(matches!(serde_json::from_str::<Action>(sent), Ok(Action::CancelReboot)));
+    }
 }
