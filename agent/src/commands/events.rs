@@ -156,10 +156,13 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
     };
     let description = match (&**person, &**reason) {
         (_, "") => about,
+        ("", reason) if instance.is_empty() && vm.is_empty() && node.is_empty() => reason.to_owned(),
         ("", reason) => format!("{about}: {reason}"),
         // An audit entry already names its subject.
         (_, order) => format!("by {order}"),
     };
+    // JSON keeps the released name of this kind.
+    let kind = if kind == "head" { "applied" } else { kind.as_str() };
     let prefix = format!("{}  {}  ", format_time(*at), paint(&format!("{kind:<10}"), colour, coloured));
     hang(&prefix, &escape(&description), width::stdout()) + "\n"
 }
@@ -194,6 +197,7 @@ mod tests {
             event("", "", "beta", ""),
             event("", "web", "", ""),
             event("", "", "", ""),
+            proto::Event { kind: "head".to_owned(), ..event("", "", "", "manifest 1f from beta") },
         ];
         assert_eq!(
             lines.each_ref().map(|event| line(event, false, false)),
@@ -202,6 +206,7 @@ mod tests {
                 "2023-11-14 22:13:20Z  placed      beta\n",
                 "2023-11-14 22:13:20Z  placed      web\n",
                 "2023-11-14 22:13:20Z  placed      the cluster\n",
+                "2023-11-14 22:13:20Z  applied     manifest 1f from beta\n",
             ]
         );
         assert_eq!(

@@ -17,14 +17,37 @@ pub(super) struct DescribedEvent {
 pub(super) fn describe(events: Vec<proto::Event>) -> Vec<DescribedEvent> {
     let described = events.into_iter().map(|event| DescribedEvent {
         sentence: escape(&sentence(&event)),
-        details: if event.person.is_empty() { escape(&event.reason) } else { String::new() },
+        details: escape(details(&event)),
         event,
     });
     described.collect()
 }
 
+/// An audit entry in which an agent reports a result, such as the end of a volume job.
+struct Outcome<'a> {
+    host: &'a str,
+    summary: &'a str,
+    details: &'a str,
+}
+
+fn outcome(event: &proto::Event) -> Option<Outcome<'_>> {
+    let host = event.person.strip_prefix("blixard@")?;
+    let text = action(event);
+    let (summary, details) = text.split_once(": ").unwrap_or((text, ""));
+    Some(Outcome { host, summary, details })
+}
+
+/// Returns the text of an audit entry without its user.
+fn action(event: &proto::Event) -> &str {
+    event.reason.strip_prefix(&format!("{}: ", event.person)).unwrap_or(&event.reason)
+}
+
+fn details(event: &proto::Event) -> &str {
+    if event.person.is_empty() { event.reason.as_str() } else { outcome(event).map_or("", |outcome| outcome.details) }
+}
+
 fn sentence(event: &proto::Event) -> String {
-    let proto::Event { kind, instance, node, vm, person, reason, .. } = event;
+    let proto::Event { kind, instance, node, vm, person, .. } = event;
     match kind.as_str() {
         "placed" => format!("{instance} was placed on {node}"),
         "started" => format!("{instance} started on {node}"),
@@ -84,15 +107,10 @@ fn sentence(event: &proto::Event) -> String {
         "halted" => format!("The update of {vm} halted"),
         "returning" => format!("{vm} is being rolled back"),
         "returned" => format!("{vm} was rolled back"),
-        "asked" => {
-            let action = reason.strip_prefix(&format!("{person}: ")).unwrap_or(reason);
-            // An agent also records outcomes, such as the end of a volume job.
-            if person.starts_with("blixard@") {
-                format!("{person} recorded: {action}")
-            } else {
-                format!("{person} asked to {action}")
-            }
-        }
+        "asked" => match outcome(event) {
+            Some(Outcome { host, summary, .. }) => format!("On {host}, {summary}"),
+            None => format!("{person} asked to {}", action(event)),
+        },
         // The server is of a later release.
         _ => {
             let subject = [instance, vm, node].into_iter().find(|name| !name.is_empty());
@@ -110,9 +128,10 @@ mod tests {
         let event = proto::Event {
             kind: "asked".to_owned(),
             person: "blixard@alpha".to_owned(),
-            reason: "blixard@alpha: backup of db-0 failed".to_owned(),
+            reason: "blixard@alpha: backup of db-0 failed: cannot write: disk full".to_owned(),
             ..proto::Event::default()
         };
-        assert_eq!(sentence(&event), "blixard@alpha recorded: backup of db-0 failed");
+        assert_eq!(sentence(&event), "On alpha, backup of db-0 failed");
+        assert_eq!(details(&event), "cannot write: disk full");
     }
 }

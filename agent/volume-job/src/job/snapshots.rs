@@ -90,7 +90,7 @@ impl Job {
         } else {
             operation.snapshot(Some(&self.unused_name()?))?
         };
-        let message = format!("snapshot {} of {} was taken", entry.name, self.instance);
+        let message = format!("snapshot \"{}\" of {} was taken", entry.name, self.instance);
         let own = Target { store: Box::new(operation.snapshots()), operation };
         Ok(Outcome { message, warnings, backups: self.describe(&own, vec![(entry, None)]) })
     }
@@ -138,7 +138,7 @@ impl Job {
             // This updates the index.
             self.find_snapshots()?;
         }
-        let message = format!("snapshot {} of {} was deleted", self.spec.name, self.instance);
+        let message = format!("snapshot \"{}\" of {} was deleted", self.spec.name, self.instance);
         Ok(Outcome { message, ..Outcome::default() })
     }
 
