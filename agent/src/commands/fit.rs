@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use blixard_core::command::NodeInfo;
 use blixard_core::driver::Membership;
 use blixard_core::limits;
-use blixard_core::manifest::{Manifest, strip_bom};
+use blixard_core::manifest::{Manifest, json_error_text, strip_bom};
 use blixard_core::membership::desired_servers;
 use blixard_core::predict::forecast::{Forecast, ForecastError};
 use blixard_core::state::State;
@@ -84,7 +84,8 @@ fn read_machines(path: &Path) -> Result<Vec<Machine>, FitError> {
     let file = input::read_file(path, limits::CONFIG_FILE)
         .map_err(|source| FitError::Read { path: path.to_owned(), source })?;
     let json = strip_bom(&file).map_err(|error| invalid(error.to_string()))?;
-    let machines: Vec<Machine> = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
+    let machines: Vec<Machine> =
+        serde_json::from_slice(json).map_err(|error| invalid(json_error_text(json, &error)))?;
     if machines.is_empty() { Err(invalid("it has no host".to_owned())) } else { Ok(machines) }
 }
 

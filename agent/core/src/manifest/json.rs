@@ -27,6 +27,17 @@ pub fn with_upgrade_hint(error: String) -> String {
     error
 }
 
+/// Returns the text of an error in `json`. It names a comment, for which the parser only says what it expected instead.
+pub fn json_error_text(json: &[u8], error: &serde_json::Error) -> String {
+    let line = json.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
+    match line.get(error.column().saturating_sub(1)..) {
+        Some([b'#', ..] | [b'/', b'/' | b'*', ..]) if error.is_syntax() => {
+            format!("JSON does not allow comments; remove the one at line {} column {}", error.line(), error.column())
+        }
+        _ => error.to_string(),
+    }
+}
+
 impl VmSpec {
     /// Returns the spec as JSON without the fields that have their default, which an older agent may not know.
     pub fn to_minimal_json(&self) -> Vec<u8> {
@@ -49,13 +60,13 @@ pub(super) const ROOT_PATH: &str = "top level";
 pub(super) fn from_json<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, ManifestError> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let value = serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
-        let reason = with_upgrade_hint(abbreviate(&error.inner().to_string(), MAX_REASON_BYTES));
+        let reason = with_upgrade_hint(abbreviate(&json_error_text(json, error.inner()), MAX_REASON_BYTES));
         match error.path().to_string().as_str() {
             "." => invalid(ROOT_PATH, reason),
             path => invalid(&abbreviate(path, MAX_PATH_BYTES), reason),
         }
     })?;
-    deserializer.end().map_err(|error| invalid(ROOT_PATH, error.to_string()))?;
+    deserializer.end().map_err(|error| invalid(ROOT_PATH, json_error_text(json, &error)))?;
     Ok(value)
 }
 
@@ -89,4 +100,20 @@ where
         }
     }
     Ok(deserializer.deserialize_map(Unique(PhantomData))?.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_is_named_as_the_cause() {
+        let error = |json: &str| from_json::<Value>(json.as_bytes()).unwrap_err().to_string();
+        for json in ["# a\n{}", "{\n  // a\n}", "[1 /* a */]", "{} // a"] {
+            assert!(error(json).contains("does not allow comments"), "{json}: {}", error(json));
+        }
+        for json in ["", "[/nix/store]", "[\"tcp://a\" 1]"] {
+            assert!(!error(json).contains("comments"), "{json}");
+        }
+    }
 }
