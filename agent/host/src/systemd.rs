@@ -5,6 +5,7 @@
 
 mod bus;
 mod cleanup;
+mod clock;
 pub mod counters;
 mod error;
 mod interface;
@@ -35,6 +36,7 @@ use blixard_core::unit::{ExitRecord, GuestAccess, Observed, TaskUnit, UnitPhase,
 use blixard_sys::wall_clock;
 use bus::Bus;
 pub use bus::BusError;
+use clock::ClockSyncs;
 pub use error::UnitsError;
 pub use interface::Units;
 use migration::MobilityCache;
@@ -109,6 +111,7 @@ pub struct Systemd<N> {
     stopped: RecentExits,
     pruner: Pruner,
     mobility: MobilityCache,
+    clocks: ClockSyncs,
 }
 
 impl<N: NixStore> Systemd<N> {
@@ -133,7 +136,8 @@ impl<N: NixStore> Systemd<N> {
         let stopped = RecentExits::default();
         let pruner = Pruner::default();
         let mobility = MobilityCache::default();
-        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped, pruner, mobility })
+        let clocks = ClockSyncs::default();
+        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped, pruner, mobility, clocks })
     }
 
     async fn start_vm(&self, vm: &VmUnit, epoch: NodeEpoch, volumes: Option<Volumes>) -> Result<(), UnitsError> {
@@ -330,7 +334,7 @@ impl<N: NixStore> Systemd<N> {
 impl<N: NixStore> Units for Systemd<N> {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         let observed = observe::observe(&self.services.bus, &self.run_dir, &self.runners.nix).await?;
-        self.set_clocks_behind(&observed);
+        self.clocks.spawn_due(&self.run_dir, &observed);
         Ok(Observed { stopped: self.stopped.recent(), mobility: self.mobility.of(&observed), ..observed })
     }
 

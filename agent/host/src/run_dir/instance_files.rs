@@ -87,7 +87,7 @@ instance_files! {
     vm_disk_io: IoRecord = "disk-io", Hypervisor;
     /// What keeps a running guest from a disk image from working.
     vm_image_faults: Vec<ImageFault> = "image-faults", Hypervisor;
-    /// Exists from the end of a pause for a disk fault or a backup until the agent sets the guest's clock.
+    /// Exists from the end of a pause until the agent has set the guest's clock, or has given up.
     vm_clock_behind: () = "clock-behind", Hypervisor, migrates as 5;
     /// What the agent has last seen of a freeze of the guest's file systems.
     vm_thaw: Thaw = "thaw", Hypervisor;
