@@ -1,6 +1,6 @@
 //! The guest monitor (`blixard-disk-watch.service`), which detects full, failed and hanging disks, and resumes the guests
 //! that QEMU paused for them. It also counts and limits the disk IO of QEMU guests, wakes any that has suspended itself,
-//! and looks after the hardware of those from disk images.
+//! thaws any that a killed backup has left frozen, and looks after the hardware of those from disk images.
 //!
 //! ```text
 //!   launcher ── disk-watch.sock ──▶ gate disk-watch ──▶ INSTANCE.disk-full, INSTANCE.disk-error ──▶ agent
@@ -21,6 +21,7 @@ mod hardware;
 pub mod image;
 mod qemu;
 mod steps;
+mod thaw;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

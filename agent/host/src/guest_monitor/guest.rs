@@ -16,6 +16,7 @@ use super::guest_io::{self, Limiter};
 use super::image::ImageWatch;
 use super::qemu::{self, Cause};
 use super::steps::{Step, StepLog};
+use super::thaw::FreezeWatch;
 use super::{GuestFaults, notify_agent};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::processes_of;
@@ -106,6 +107,8 @@ struct Guest<'a> {
     disks: DiskHistory,
     limiter: Limiter,
     image: ImageWatch,
+    /// Absent if the guest has no channel for qemu-guest-agent.
+    freeze: Option<FreezeWatch>,
 }
 
 impl<'a> Guest<'a> {
@@ -117,6 +120,7 @@ impl<'a> Guest<'a> {
             disks: DiskHistory::default(),
             limiter: Limiter::default(),
             image: ImageWatch::new(Runner::of(&installed.unit.runner)),
+            freeze: Runner::of(&installed.unit.runner).has_guest_agent().then(FreezeWatch::default),
         }
     }
 
@@ -130,6 +134,7 @@ impl<'a> Guest<'a> {
             self.handle_stalls(access, stalled);
         }
         self.check_images(access);
+        self.thaw(access);
     }
 
     fn gather(&mut self, monitor: &mut Monitor, round: u64) -> Facts {
@@ -201,6 +206,20 @@ impl<'a> Guest<'a> {
         let is_stalled = !qemu::stalled_images(&mut monitor).map_err(io::Error::other)?.is_empty();
         let holds = Holds::of(self.run_dir, &self.installed.unit.instance);
         Ok(is_stalled && !holds.awaits_relay() && holds.release(Hold::Disk, &mut monitor)?)
+    }
+
+    fn thaw(&mut self, access: &Access) {
+        let Some(freeze) = &mut self.freeze else { return };
+        let InstalledVm { unit, work_dir, .. } = self.installed;
+        let id = &unit.instance;
+        // A paused guest cannot respond.
+        if Holds::of(self.run_dir, id).is_paused() || GuestFaults::read(self.run_dir, id).pause().is_some() {
+            return;
+        }
+        let switched = access.ids.with_user(|| freeze.thaw_abandoned(work_dir, MONITOR_TIMEOUT));
+        if let Some(thawed) = self.log.check(Step::SwitchUser, switched) {
+            self.log.check(Step::Thaw, thawed);
+        }
     }
 
     fn check_images(&mut self, access: &Access) {

@@ -24,6 +24,7 @@ pub enum Step {
     RecordDiskFaults,
     ExamineImages,
     RecordImageFaults,
+    Thaw,
     Probe,
 }
 
@@ -46,6 +47,7 @@ impl Step {
             Self::RecordDiskFaults => "record the disk faults",
             Self::ExamineImages => "examine the disk images",
             Self::RecordImageFaults => "record the image faults",
+            Self::Thaw => "end the freeze of a killed job",
             Self::Probe => "probe the file systems",
         }
     }

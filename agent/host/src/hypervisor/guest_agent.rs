@@ -2,7 +2,8 @@
 //!
 //! QEMU serves one client at a time, and a client that freezes the guest's file systems stays connected while they must be
 //! frozen. A client that finds them frozen therefore thaws them: whoever froze them has finished or died. The agent connects
-//! every few seconds, so no freeze outlives a killed job or a live migration.
+//! every few seconds, so no freeze outlives a killed job or a live migration. The guest monitor connects after a
+//! killed job too, because the agent may be down.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::IpAddr;
