@@ -23,7 +23,7 @@ pub(super) fn describe(events: Vec<proto::Event>) -> Vec<DescribedEvent> {
     described.collect()
 }
 
-/// An audit entry in which an agent reports a result, such as the end of a volume job.
+/// The audit entry of a finished volume job. Unlike the requests of an agent, it names that agent's host.
 struct Outcome<'a> {
     host: &'a str,
     summary: &'a str,
@@ -31,7 +31,7 @@ struct Outcome<'a> {
 }
 
 fn outcome(event: &proto::Event) -> Option<Outcome<'_>> {
-    let host = event.person.strip_prefix("blixard@")?;
+    let host = event.person.strip_prefix("blixard@").filter(|host| *host == event.node)?;
     let text = action(event);
     let (summary, details) = text.split_once(": ").unwrap_or((text, ""));
     Some(Outcome { host, summary, details })
@@ -128,6 +128,7 @@ mod tests {
         let event = proto::Event {
             kind: "asked".to_owned(),
             person: "blixard@alpha".to_owned(),
+            node: "alpha".to_owned(),
             reason: "blixard@alpha: backup of db-0 failed: cannot write: disk full".to_owned(),
             ..proto::Event::default()
         };
