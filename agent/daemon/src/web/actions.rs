@@ -11,6 +11,7 @@ use super::volumes::{self, Point};
 use super::{WebError, details};
 use crate::api::AuthenticatedApi;
 use crate::power_off::power_off;
+use crate::vm_start::start_vm;
 
 /// A web UI action. None abandons volumes; that requires the CLI.
 #[derive(Deserialize)]
@@ -31,6 +32,7 @@ pub(super) enum Action {
         host: String,
         down_vms: Option<Vec<String>>,
     },
+    CancelReboot,
     ConfirmDead {
         host: String,
     },
@@ -74,13 +76,14 @@ pub(super) async fn act(
         Action::Drain { host, down_vms } => set(&api, host, Availability::Draining, down_vms).await,
         Action::Uncordon { host } => set(&api, host, Availability::Active, None).await,
         Action::Reboot { host, down_vms } => api.client().begin_reboots(reboot(host, down_vms)).await.map(drop),
+        Action::CancelReboot => api.client().end_reboots(proto::EndRebootsRequest {}).await.map(drop),
         Action::ConfirmDead { host } => api.client().confirm_dead(confirm_dead(host)).await.map(drop),
         Action::Restart { instance } => {
             api.client().restart_instance(proto::RestartInstanceRequest { instance, force: false }).await.map(drop)
         }
         Action::Move { instance, to } => move_instance(&api, instance, to).await,
-        Action::Start { vm } => api.client().set_vm_running(set_running(vm, true)).await.map(drop),
-        Action::Stop { vm } => api.client().set_vm_running(set_running(vm, false)).await.map(drop),
+        Action::Start { vm } => start_vm(&api.client(), &vm).await,
+        Action::Stop { vm } => api.client().set_vm_running(stop(vm)).await.map(drop),
         Action::ForceOff { vm } => force_off(&api, vm).await,
         Action::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
         Action::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
@@ -108,7 +111,7 @@ pub(super) async fn plan(
         }
         Action::Reboot { host, .. } => Operation::BeginReboots(reboot(host, None)),
         Action::ConfirmDead { host } => Operation::ConfirmDead(confirm_dead(host)),
-        Action::Stop { vm } | Action::ForceOff { vm } => Operation::SetVmRunning(set_running(vm, false)),
+        Action::Stop { vm } | Action::ForceOff { vm } => Operation::SetVmRunning(stop(vm)),
         Action::Restore(point) => return Ok(Json(volumes::plan(&api, &point.restore()).await?)),
         _ => return Err(Status::invalid_argument("this action has no plan").into()),
     };
@@ -116,8 +119,8 @@ pub(super) async fn plan(
     Ok(Json(api.client().plan_operation(request).await?.into_inner()))
 }
 
-fn set_running(name: String, running: bool) -> proto::SetVmRunningRequest {
-    proto::SetVmRunningRequest { name, running }
+fn stop(name: String) -> proto::SetVmRunningRequest {
+    proto::SetVmRunningRequest { name, running: false }
 }
 
 fn reboot(host: String, down_vms: Option<Vec<String>>) -> proto::BeginRebootsRequest {
@@ -151,7 +154,7 @@ async fn set(
 /// Stops a VM without waiting for its guests, like `blixard vm stop --force`.
 async fn force_off(api: &AuthenticatedApi, vm: String) -> Result<(), Status> {
     let mut client = api.client();
-    client.set_vm_running(set_running(vm.clone(), false)).await?;
+    client.set_vm_running(stop(vm.clone())).await?;
     let result = power_off(&client, &vm).await;
     result.map_err(|error| Status::unavailable(format!("{error}\nhint: the ordinary stop is still in effect")))
 }
@@ -164,4 +167,15 @@ async fn move_instance(api: &AuthenticatedApi, instance: String, to: String) -> 
         response.into_inner().message().await?;
     }
     api.client().r#move(proto::MoveRequest { instance, to, ..<_>::default() }).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cancellation_of_a_reboot_ignores_the_fields_that_every_dialog_sends() {
+        let sent = r#"{"action": "cancel-reboot", "to": "", "host": "beta"}"#;
+        assert!(matches!(serde_json::from_str::<Action>(sent), Ok(Action::CancelReboot)));
+    }
 }
