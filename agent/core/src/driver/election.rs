@@ -46,7 +46,17 @@ impl Driver {
         raft.election_elapsed += usize::from(self.settings.election_pace() - 1);
         self.election.has_timed_out |= raft.election_elapsed + 1 >= raft.randomized_election_timeout();
         self.raw.tick();
+        self.forget_unreachable_leader();
         self.pin_election_timeout();
+    }
+
+    /// Makes a learner forget its leader after the election timeout. A voter does so by campaigning.
+    fn forget_unreachable_leader(&mut self) {
+        let raft = &mut self.raw.raft;
+        let has_timed_out = raft.election_elapsed >= raft.randomized_election_timeout();
+        if raft.state == StateRole::Follower && !raft.promotable() && has_timed_out {
+            raft.leader_id = INVALID_ID;
+        }
     }
 
     /// Replaces the timeout that raft draws at each change of role or term.

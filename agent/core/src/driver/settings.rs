@@ -188,4 +188,20 @@ mod tests {
             assert_eq!((waited.iter().min(), waited.iter().max()), (Some(&least), Some(&most)), "{terms}");
         }
     }
+
+    #[test]
+    fn learner_forgets_its_leader_after_the_election_timeout_until_the_next_heartbeat() {
+        let membership = Membership { voters: [RaftId(2)].into(), learners: [RaftId(1)].into() };
+        let recovered = Recovered { membership, ..Recovered::uninitialised(RaftId(1)) };
+        let mut driver = Driver::new(Settings::new(RaftId(1), 0), recovered).unwrap();
+        for _ in 0..2 {
+            let msg_type = MessageType::MsgHeartbeat.into();
+            driver.step(Message { msg_type, from: 2, to: 1, term: 1, ..Message::default() }).unwrap();
+            let waited = (1..1000).find(|_| {
+                driver.tick();
+                driver.soft_state().leader.is_none()
+            });
+            assert!(matches!(waited, Some(100..150)), "{waited:?}");
+        }
+    }
 }
