@@ -23,7 +23,8 @@ let
     ++ lib.optionals isReplicated (ofMirror setting);
 
   # lib.mkManifest has no host settings. Hosts that join with the secret or a token need not be declared, so this is only a hint.
-  hasOneHost =
+  hasHosts =
+    count:
     cfg ? settings
     &&
       lib.length (
@@ -32,16 +33,22 @@ let
           ++ map (server: head (lib.splitString "@" server)) cfg.settings.cluster.servers
           ++ lib.attrNames cfg.nodes
         )
-      ) == 1;
+      ) == count;
   warnings =
     _: vm:
     optional (vm.replicationObstacles != [ ]) ''
       its volumes have only one copy, so it cannot fail over. To accept that, set the VM's option volumes.replicas = 1.
       ${lib.concatStrings vm.replicationObstacles}''
-    ++ optional (vm.volumes.replicas > 1 && hasOneHost) ''
+    ++ optional (vm.volumes.replicas > 1 && hasHosts 1) ''
       volumes.replicas = 2 needs a second host, but only ${cfg.settings.node.name} is declared. The VM has one copy until another host joins.
       Add a host, and list it in services.blixard.settings.cluster.servers.
     '';
+
+  replicated = lib.attrNames (lib.filterAttrs (_: vm: vm.volumes.replicas > 1) vms);
+  pairWarning = optional (replicated != [ ] && hasHosts 2) ''
+    services.blixard: only two hosts are declared. While the leading one is down, the other has no quorum, and its replicated VMs cannot write (${lib.concatStringsSep ", " replicated}).
+    Add a third host to services.blixard.settings.cluster.servers; a small witness that runs no VMs is enough. Or set volumes.replicas = 1.
+  '';
 
   ofEachVm =
     messages:
@@ -67,6 +74,6 @@ in
       assertion = false;
       inherit message;
     }) (ofEachVm refusals);
-    warnings = ofEachVm warnings;
+    warnings = ofEachVm warnings ++ pairWarning;
   };
 }

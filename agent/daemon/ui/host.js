@@ -65,7 +65,8 @@ function loss(host, { moved, stranded, waiting, ends_quorum, outages = [], addre
   const title = host.alive ? "If this host is lost" : "If this host stays unreachable";
   if (ends_quorum) {
     return html`<${Panel} title=${title} tone="bad">
-      The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover are suspended or killed.
+      The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover are suspended or killed.${" "}
+      A replicated VM whose standby is this host cannot write.
     <//>`;
   }
   if (moved.length + stranded.length + waiting.length + addresses.length === 0) return null;

@@ -3,13 +3,16 @@
 let
   inherit (import ./parts.nix) overlay volume;
 
-  twoHosts.services.blixard = {
+  threeHosts.services.blixard = {
     clusterSecretFile = "/run/secrets/blixard";
-    settings.cluster.servers = lib.mkAfter [ "beta@10.0.0.2:7420" ];
+    settings.cluster.servers = lib.mkAfter [
+      "beta@10.0.0.2:7420"
+      "gamma@10.0.0.3:7420"
+    ];
   };
   qemu = version: pkgs.qemu // { inherit version; };
   replicated = microvm: {
-    host = twoHosts;
+    host = threeHosts;
     vm = {
       volumes.replicas = 2;
       config.microvm = {
@@ -117,6 +120,10 @@ in
   "replicas with one host" = replicated { } // {
     host = { };
     warned = "only alpha is declared";
+  };
+  "replicas with two hosts" = changed (replicated { }) {
+    host = settings { cluster.servers = lib.mkAfter [ "beta@10.0.0.2:7420" ]; };
+    warned = "its replicated VMs cannot write (web)";
   };
   "syncEveryWrite without replicas" = changed (moved { }) {
     vm.volumes.syncEveryWrite = true;

@@ -67,7 +67,9 @@ pub fn problems(host: &str, statuses: &[RelayStatus]) -> Vec<Problem> {
             ProblemCode::WritesWaiting,
             Subject::Instance(instance),
             format!("the writes of {instance} on {host} wait, because neither its standby nor a quorum responds"),
-            "start its standby or a majority of the servers, and check the network; the writes then continue",
+            "start its standby or a majority of the servers, and check the network; the writes then continue. An \
+             unreachable host may still be running: if a majority is permanently lost, power those hosts off first, then \
+             stop the agent on a remaining server and run `blixard cluster recover` there",
         )
     };
     let unclean = |RelayStatus { instance, .. }: &RelayStatus| {

@@ -66,12 +66,21 @@ pub fn without_quorum(state: &State, is_lost: impl Fn(NodeId) -> bool) -> Operat
         let why = match placement.unit.failover {
             _ if is_lost(placement.node) => "nothing fails over without a quorum",
             Failover::Automatic => "its host's lease expires without a quorum",
+            Failover::Manual if stalls_without_quorum(state, id, &is_lost) => {
+                "its writes wait until its standby or the quorum returns, or the cluster is recovered"
+            }
             Failover::Manual => return None,
         };
         let host = state.name_of(placement.node);
         Some(PlanStep { instance: id.to_string(), action: PlanStep::DOWN.to_owned(), host, why: why.to_owned() })
     };
     with_steps(state.instances().keys().filter_map(step).collect(), vec!["the cluster loses its quorum".to_owned()])
+}
+
+/// Returns whether an instance loses an in-sync standby. Only a quorum can let it write without that copy.
+fn stalls_without_quorum(state: &State, id: &InstanceId, is_lost: impl Fn(NodeId) -> bool) -> bool {
+    let mut standbys = state.standby(id).into_iter().chain(state.previous_standby(id));
+    standbys.any(|standby| standby.copy.is_current() && (is_lost(standby.node) || !state.is_alive(standby.node)))
 }
 
 /// Returns the plan of a loss that freezes failover. `plan` has what happens once an operator resumes it.

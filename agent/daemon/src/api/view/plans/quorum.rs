@@ -8,8 +8,8 @@ use blixard_core::types::NodeId;
 use crate::api::view::survival;
 
 /// What the loss of the quorum means to a user.
-const EFFECT: &str =
-    "without it, the cluster accepts no changes and VMs with automatic failover are suspended or killed";
+const EFFECT: &str = "without it, the cluster accepts no changes and VMs with automatic failover are suspended or killed; \
+     a replicated VM whose standby is down cannot write";
 
 /// The voting servers.
 pub struct Voters<'a> {
