@@ -6,7 +6,7 @@ import { shareKey, signOut, storeKey } from "./agent.js";
 import { changes, cluster, connect, connection, followUsage, mayCall, usesPassword } from "./cluster.js";
 import { html, Lazy, linked, reloadButton } from "./components.js";
 import { count, localTime } from "./format.js";
-import { Overview, Problems } from "./overview.js";
+import { causeCount, Overview, Problems } from "./overview.js";
 
 const THEME = "blixard-theme";
 
@@ -86,7 +86,7 @@ function Header({ path, hasFilter }) {
   const icon = document.querySelector("link[rel=icon]")?.getAttribute("href");
   const brand = html`<a class="brand" href="#/"><img src=${icon} alt="" width="22" height="22" />Blixard</a>`;
   if (!status) return html`<header>${brand}</header>`;
-  const problems = status.problem_count;
+  const problems = causeCount(status);
   const verdict = connection.fault ? "Not connected" : problems ? count(problems, "problem") : "Healthy";
   const links = TABS.filter(({ call }) => !call || mayCall(call)).map(
     (tab) => html`

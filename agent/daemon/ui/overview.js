@@ -74,15 +74,17 @@ export function Overview({ matches }) {
 export function Problems({ matches }) {
   const { status } = cluster;
   if (!status) return null;
-  const shown = status.problem_details.filter(({ code, severity, subject, message }) =>
-    matches(code, severity, subject?.name ?? "", message),
+  const shown = groups(status).filter(({ cause, effects }) =>
+    [cause, ...effects].some(({ code, severity, subject, message }) =>
+      matches(code, severity, subject?.name ?? "", message),
+    ),
   );
   const unsent = status.problem_count - status.problem_details.filter(isError).length;
   const work = progress(status);
   return html`
     <h1>Problems and progress</h1>
     <${Panel} title="Problems">
-      ${shown.length ? lines(shown.map(problemRow)) : "No problems."}
+      ${shown.length ? lines(shown.map((group) => problemRow(group))) : "No problems."}
       ${unsent > 0 && linked(`${unsent} more; run \`blixard status\` to list all`)}
     <//>
     ${work.length > 0 && html`<${Panel} title="In progress" tone="busy">${lines(work)}<//>`}`;
@@ -92,7 +94,8 @@ export function Problems({ matches }) {
 export function problemsOf(kind, name) {
   const own = cluster.status?.problem_details.filter(({ subject }) => subject?.kind === kind && subject.name === name);
   if (!own?.length) return null;
-  return html`<${Panel} title="Problems" tone=${own.some(isError) ? "bad" : ""}>${lines(own.map(problemRow))}<//>`;
+  const rows = own.map((cause) => problemRow({ cause, effects: [] }));
+  return html`<${Panel} title="Problems" tone=${own.some(isError) ? "bad" : ""}>${lines(rows)}<//>`;
 }
 
 /** Renders the addresses and the ready replicas of some VMs' services. @param {(vm: string) => boolean} isShown */
@@ -111,12 +114,14 @@ function highlights(status) {
     html`<${Panel} title=${title} tone=${tone}>
       ${lines(items.slice(0, FEW))}${total > FEW && html`<a href="#/problems">${total - FEW} more</a>`}
     <//>`;
-  const errors = status.problem_details.filter(isError);
-  const notices = status.problem_details.filter((problem) => !isError(problem));
+  const errors = groups(status).filter(({ cause }) => isError(cause));
+  const notices = groups(status).filter(({ cause }) => !isError(cause));
+  /** @param {ProblemGroup[]} all */
+  const rows = (all) => all.slice(0, FEW).map((group) => problemRow(group, FEW));
   const work = progress(status);
   return [
-    list("Problems", "bad", errors.slice(0, FEW).map(problemRow), status.problem_count),
-    list("Notices", "", notices.slice(0, FEW).map(problemRow), notices.length),
+    list("Problems", "bad", rows(errors), causeCount(status)),
+    list("Notices", "", rows(notices), notices.length),
     list("In progress", "busy", work, work.length),
   ];
 }
@@ -130,16 +135,34 @@ const survival = (losses) => html`<${Panel} title="Host failure">
 /** @param {Problem} problem */
 const isError = (problem) => problem.severity !== "notice";
 
-/** Renders a problem with its severity, code, subject and hint. @param {Problem} problem */
-function problemRow(problem) {
-  const { code, severity, subject, message, hint } = problem;
+/** @param {Status} status @returns {ProblemGroup[]} */
+const groups = (status) => status.problem_groups ?? status.problem_details.map((cause) => ({ cause, effects: [] }));
+
+/** Counts the errors that are not shown as effects of another. @param {Status} status */
+export function causeCount(status) {
+  const effects = groups(status).flatMap((group) => group.effects);
+  return status.problem_count - effects.filter(isError).length;
+}
+
+/** Renders a problem, up to `limit` of its effects, and then its hint. @param {ProblemGroup} group */
+function problemRow({ cause, effects }, limit = Infinity) {
+  const rows = effects.slice(0, limit).map((effect) => html`${describe(effect, "effect")}${hintOf(effect)}`);
+  if (effects.length > limit) rows.push(html`<a href="#/problems">${effects.length - limit} more</a>`);
+  return html`
+    ${describe(cause, badge(isError(cause) ? "bad" : "busy", cause.severity))}
+    ${rows.length > 0 && html`<div class="effects">${lines(rows)}</div>`}
+    ${hintOf(cause)}`;
+}
+
+/** @param {Problem} problem @param {Children} label */
+function describe({ code, subject, message }, label) {
   const name = subject?.name ?? "";
   const link = subject?.kind === "host" ? hostLink(name) : subject?.kind === "instance" ? instanceLink(name) : name;
-  return html`
-    <div>${badge(isError(problem) ? "bad" : "busy", severity)} <code>${code}</code> ${link}</div>
-    <div>${withCommands(message)}</div>
-    ${hint && html`<div class="faint">hint: ${withCommands(hint)}</div>`}`;
+  return html`<div>${label} <code>${code}</code> ${link}</div><div>${withCommands(message)}</div>`;
 }
+
+/** @param {Problem} problem */
+const hintOf = ({ hint }) => hint && html`<div class="faint">hint: ${withCommands(hint)}</div>`;
 
 /** Renders one item for each rollout, rolling reboot, drain, volume job and volume copy. @param {Status} status */
 function progress({ rollouts, reboots, volume_jobs = [] }) {

@@ -93,6 +93,7 @@ type Problem = {
   message: string;
   hint: string;
 };
+type ProblemGroup = { cause: Problem; effects: Problem[] };
 type Difference<Row> = { changed: Row[]; gone: string[] };
 
 interface Status {
@@ -101,6 +102,8 @@ interface Status {
   cluster: { leader: string; quorum: boolean; servers: number; answered_by: string };
   /** The first problems, errors before notices. */
   problem_details: Problem[];
+  /** The same problems, by cause. Absent if the agent is from an older release. */
+  problem_groups?: ProblemGroup[];
   /** The number of errors, including those that are not sent. */
   problem_count: number;
   rollouts: { vm: string; state: string; replicas: number; ready: number; reason: string }[];

@@ -2,6 +2,10 @@
 
 use crate::api::{Problem, ProblemSubject, StatusReply};
 
+mod groups;
+
+pub use groups::{ProblemGroup, needs_own_hint};
+
 /// Whether a problem makes the cluster unhealthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
@@ -196,6 +200,11 @@ impl Problem {
             hint: hint.into(),
             ..Self::default()
         }
+    }
+
+    #[must_use]
+    pub fn is(&self, code: ProblemCode) -> bool {
+        self.code == code.as_str()
     }
 
     /// Returns whether the problem makes the cluster unhealthy. A severity from a newer agent counts as an error.

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use blixard_proto::api as proto;
+use blixard_proto::problem::ProblemGroup;
 use blixard_proto::state::RolloutPhase;
 use blixard_sys::amounts::count;
 use blixard_sys::duration::age;
@@ -94,11 +95,17 @@ fn problems(reply: &proto::StatusReply, style: Style, width: usize) -> String {
         let (title, colour) = if reply.is_healthy() { ("notices", Colour::Waiting) } else { ("problems", Colour::Bad) };
         let _ = writeln!(text, "\n{}", paint(title, colour, style.coloured));
     }
-    for problem in problems {
+    for ProblemGroup { cause: problem, effects } in reply.group_problems(&problems) {
         let colour = if problem.is_error() { Colour::Bad } else { Colour::Waiting };
         // Colour is added after wrapping, because escape sequences take no columns.
         let lines = wrap(&format!("{} {}: {}", problem.severity, problem.code, problem.message), 2, width);
         text += &lines.replacen(&problem.severity, &paint(&problem.severity, colour, style.coloured), 1);
+        for effect in effects {
+            text += &wrap(&format!("effect {}: {}", effect.code, effect.message), 4, width);
+            if !effect.hint.is_empty() {
+                text += &wrap(&format!("hint: {}", effect.hint), 6, width);
+            }
+        }
         if !problem.hint.is_empty() {
             text += &wrap(&format!("hint: {}", problem.hint), 4, width);
         }

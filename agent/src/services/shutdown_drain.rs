@@ -9,6 +9,7 @@ use blixard_daemon::agent::boot;
 use blixard_daemon::config::Config;
 use blixard_host::run_dir;
 use blixard_proto::api as proto;
+use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::Availability;
 use blixard_sys::program::{self, Keep};
 use clap::Args;
@@ -111,6 +112,10 @@ async fn await_turn(name: &NodeName, socket: &Path) {
 /// Describes the servers that this one must wait for, if any: those that are down or about to reboot. With `by_id`, a
 /// server that is about to reboot goes first only if its id is lower.
 fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String> {
+    if status.problem_details.iter().any(|problem| problem.is(ProblemCode::QuorumLost)) {
+        // There is no quorum to preserve.
+        return None;
+    }
     let servers: Vec<_> = status.nodes.iter().filter(|node| node.is_voter()).collect();
     let own = servers.iter().find(|node| node.name == name)?;
     let goes_first = |node: &&&proto::Node| {

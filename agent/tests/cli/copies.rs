@@ -211,7 +211,7 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
     }
 
     cluster.stop(ALPHA).await;
-    let waiting = cluster.until("status", "error failover-unconfirmed").await;
+    let waiting = cluster.until("status", "effect failover-unconfirmed").await;
     assert_says(&waiting, 1, &["run `blixard node confirm-dead alpha` to start db-0 on beta"]);
     let confirmed = cluster.run("node confirm-dead alpha --abandon-volumes").await;
     assert_says(&confirmed, 0, &["restarts on beta with the in-sync copy of its volumes"]);
@@ -228,7 +228,11 @@ async fn an_older_copy_is_accepted_only_by_the_date_that_status_prints() {
     let attempt = cluster.primary_order(ALPHA, CopyState::OutOfSync).await.attempt;
     cluster.stop(ALPHA).await;
     cluster.wait_until_lost().await;
-    assert_says(&cluster.run("status").await, 1, &["error primary-lost", "there is no complete copy"]);
+    assert_says(
+        &cluster.run("status").await,
+        1,
+        &["alpha is unreachable; 1 VM will wait for the host", "effect primary-lost", "there is no complete copy"],
+    );
     cluster.report(BETA, attempt, CopyReport::Holds(Some(Timestamp(1_800_000_000_999))));
     cluster.until("status", &format!("run `blixard node confirm-dead alpha`, and then run `blixard {ACCEPT}`")).await;
     assert_says(&cluster.run(ACCEPT).await, 1, &["may still be running"]);
@@ -278,6 +282,7 @@ async fn a_missing_standby_is_explained_and_waiting_writes_show_without_a_quorum
     let mut cluster = Cluster::start(2).await;
     cluster.sync(ALPHA).await;
     cluster.until("status", "in sync").await;
+    assert_says(&cluster.run("what-if lose beta gamma").await, 1, &["db-0", "its writes wait"]);
     assert_says(&cluster.run("node cordon beta").await, 0, &[]);
     assert_says(&cluster.run("status").await, 0, &["notice standby-unavailable", "blixard node uncordon beta"]);
     assert_says(&cluster.run("node remove beta").await, 0, &["beta is the standby of db-0"]);
@@ -287,7 +292,7 @@ async fn a_missing_standby_is_explained_and_waiting_writes_show_without_a_quorum
     cluster.stop(GAMMA).await;
     cluster.here = ALPHA;
     cluster.set_status(ALPHA, &Status { writes_wait: true, ..Status::default() });
-    cluster.until("status --stale", "error writes-waiting: the writes of db-0 on alpha wait").await;
+    cluster.until("status --stale", "writes-waiting: the writes of db-0 on alpha wait").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -360,7 +365,7 @@ async fn a_source_that_is_out_of_sync_is_named_if_the_target_is_lost_before_it_i
     cluster.stop(BETA).await;
     let order = cluster.order(ALPHA, |order| if let Order::Standby(order) = order? { Some(order) } else { None }).await;
     cluster.report(ALPHA, order.attempt, CopyReport::Invalidate);
-    let lost = cluster.until("status", "error primary-lost").await;
+    let lost = cluster.until("status", "effect primary-lost").await;
     assert_says(&lost, 1, &["alpha has the volumes from before the VM left it", "`blixard volume restore-copy`"]);
 
     // Without --restart, a restore that is allowed ends by asking for that flag.

@@ -1,7 +1,7 @@
 //! Handles ten seconds or more without a leader. Builds a recovery hint that lists the reachable servers, and on a
 //! server checks with the configured servers whether this node has been demoted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_core::state::State;
@@ -34,10 +34,15 @@ impl Handle {
     pub fn recovery_hint(&self) -> Option<String> {
         let faults = self.transport.faults();
         let hint = self.read(|state, status| {
-            let is_long = status.leaderless_since.is_some_and(|since| since.elapsed() >= OUTAGE_THRESHOLD);
-            recovery_hint(state, status, &faults).filter(|_| is_long)
+            recovery_hint(state, status, &faults).filter(|_| status.is_leaderless_for(OUTAGE_THRESHOLD))
         });
         hint.ok().flatten()
+    }
+
+    /// Returns the servers that this server cannot reach during a leader outage, in which the state cannot record that.
+    pub fn unreachable_servers(&self) -> BTreeSet<NodeId> {
+        let is_outage = self.read(|_, status| status.raft.is_some() && status.is_leaderless_for(OUTAGE_THRESHOLD));
+        if is_outage.unwrap_or(false) { self.transport.faults().into_keys().collect() } else { BTreeSet::new() }
     }
 }
 
@@ -55,6 +60,18 @@ fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, S
     if answer.len() > status.voters.len() / 2 {
         return None;
     }
+    if let [(node, server)] = servers.as_slice()
+        && status.voters.len() == 1
+    {
+        let name = &server.name;
+        return Some(format!(
+            "the only voting server, {name}, is unreachable ({}); the cluster continues when it returns\n\
+             hint: start {name}, or repair the network. {name} may still be running its VMs: if it is permanently lost, \
+             power it off first, then stop the agent on {} and run `blixard cluster recover` there",
+            reason(*node)?,
+            state.name_of(status.node)
+        ));
+    }
     let names: Vec<_> = answer.iter().map(|(_, member)| member.name.as_str()).collect();
     let lost: Vec<_> = lost
         .iter()
@@ -62,8 +79,9 @@ fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, S
         .collect();
     Some(format!(
         "no majority of the {} servers is reachable; connected: {}; unreachable: {}\n\
-         hint: if these servers are permanently lost, stop the agent on a remaining server and run \
-         `blixard cluster recover` there",
+         hint: the cluster continues when a majority returns: start the servers, or repair the network. They may still \
+         be running their VMs: if they are permanently lost, power them off first, then stop the agent on a remaining \
+         server and run `blixard cluster recover` there",
         status.voters.len(),
         if names.is_empty() { "none".to_owned() } else { names.join(", ") },
         lost.join(", ")
@@ -72,8 +90,6 @@ fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, S
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use blixard_core::command::{Command, Entry, NewNode};
     use blixard_core::types::{ClusterId, Hash, Level, NodeRole, Term, Timestamp};
 
@@ -117,10 +133,7 @@ mod tests {
         let lost = BTreeMap::from([1, 3].map(|node| (NodeId(node), format!("refused {node}"))));
         let hint = recovery_hint(&state, &status, &lost).unwrap();
         assert!(hint.contains("3 servers is reachable; connected: beta;"), "{hint}");
-        assert!(
-            hint.contains("alpha (refused 1), gamma (refused 3)\nhint: if these servers are permanently lost"),
-            "{hint}"
-        );
+        assert!(hint.contains("alpha (refused 1), gamma (refused 3)\nhint: the cluster continues"), "{hint}");
         assert!(hint.contains("blixard cluster recover"), "{hint}");
     }
 
@@ -138,5 +151,14 @@ mod tests {
         let (state, status) = three();
         let lost = BTreeMap::from([(NodeId(3), "refused".to_owned())]);
         assert_eq!(recovery_hint(&state, &status, &lost), None);
+    }
+
+    #[test]
+    fn the_survivor_of_two_hosts_is_advised_to_power_the_other_off_before_it_recovers() {
+        let (state, status) = three();
+        let learner = RaftStatus { voters: [RaftId(1)].into(), learners: [RaftId(2)].into(), ..status };
+        let hint = recovery_hint(&state, &learner, &[(NodeId(1), "refused".to_owned())].into()).unwrap();
+        assert!(hint.contains("alpha may still be running"), "{hint}");
+        assert!(hint.contains("power it off first, then stop the agent on beta"), "{hint}");
     }
 }

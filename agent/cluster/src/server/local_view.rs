@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use blixard_core::driver::{Driver, Membership};
 use blixard_core::state::State;
@@ -57,9 +57,14 @@ impl RaftStatus {
         self.learners = servers.learners;
     }
 
-    /// Returns whether a leader is known. A leader steps down without a quorum; followers forget an unreachable one.
+    /// Returns whether a leader is known. A leader steps down without a quorum; the others forget an unreachable one.
     pub fn has_quorum(&self) -> bool {
         self.leader.is_some()
+    }
+
+    /// Returns whether no leader has been known for at least `duration`.
+    pub fn is_leaderless_for(&self, duration: Duration) -> bool {
+        self.leaderless_since.is_some_and(|since| since.elapsed() >= duration)
     }
 }
 

@@ -15,6 +15,8 @@ pub mod floating;
 pub mod forecast;
 mod health;
 mod instances;
+pub mod leaderless;
+mod lost_host;
 pub mod maintenance;
 pub mod manifest_plan;
 pub mod manifests;

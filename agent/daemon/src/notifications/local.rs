@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
+use blixard_core::types::NodeName;
 use blixard_proto::api::{Problem, TestNotificationsRequest};
 use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::ErrorText;
 
 use super::Notifier;
 use super::alerts::{Alert, Key, Urgency};
@@ -68,7 +70,7 @@ impl LocalWatch {
         if !has_quorum {
             let is_planned = is_shutting_down || !self.has_had_quorum;
             let urgency = if is_planned { Urgency::Transitional } else { Urgency::Prompt };
-            alerts.push(Alert { problem: no_quorum(notifier.host.as_str(), api), urgency });
+            alerts.push(Alert { problem: no_quorum(&notifier.host, handle, api), urgency });
         }
         let seen = Observation {
             now: Instant::now(),
@@ -97,13 +99,21 @@ impl LocalWatch {
     }
 }
 
-fn no_quorum(host: &str, api: &Service) -> Problem {
-    let fenced = api.suspension().borrow().as_ref().map(|suspended| suspension::problem(host, suspended).message);
-    let fenced = fenced.map(|effect| format!("; {effect}")).unwrap_or_default();
-    Problem::new(
-        ProblemCode::NoLeader,
-        Subject::Host(host),
-        format!("{host} cannot reach a majority of the servers{fenced}"),
-        format!("check the network of {host}, and start a majority of the servers"),
-    )
+/// Describes the loss of the quorum: its cause, its effects on this host's VMs, and the recovery.
+fn no_quorum(host: &NodeName, handle: &Handle, api: &Service) -> Problem {
+    let mut facts = vec![format!("{host} cannot reach a majority of the servers")];
+    let unreachable = handle.unreachable_servers();
+    let names = handle.read(|state, _| unreachable.iter().map(|node| state.name_of(*node)).collect::<Vec<_>>());
+    facts.extend(names.unwrap_or_default().iter().map(|name| format!("{name} is unreachable")));
+    let suspended = api.suspension().borrow().clone();
+    facts.extend(suspended.map(|suspended| suspension::problem(host.as_str(), &suspended).message));
+    let stalled: Vec<_> =
+        api.relay_statuses(host).into_iter().filter(|relay| relay.writes_wait).map(|relay| relay.instance).collect();
+    if !stalled.is_empty() {
+        facts.push(format!("the writes of {} wait until the standby or the quorum returns", stalled.join(", ")));
+    }
+    let hint = handle.recovery_hint().and_then(|text| ErrorText::parse(&text).hint).unwrap_or_else(|| {
+        format!("check the network of {host}, and start a majority of the servers; see `blixard status` on a server")
+    });
+    Problem::new(ProblemCode::NoLeader, Subject::Host(host.as_str()), facts.join("; "), hint)
 }

@@ -6,7 +6,7 @@
 use blixard_core::types::{Hash, TaskId};
 use blixard_core::untrusted::abbreviate;
 use blixard_proto::api::Problem;
-use blixard_proto::problem::ProblemCode;
+use blixard_proto::problem::{ProblemCode, needs_own_hint};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -73,6 +73,14 @@ impl Item {
     fn about_cluster(code: &str, message: String, hint: &str) -> Self {
         let key = Key { code: code.to_owned(), kind: "cluster".to_owned(), ..Key::default() };
         Self { key, severity: "notice".to_owned(), message, hint: hint.to_owned() }
+    }
+
+    fn line(&self, label: &str) -> String {
+        format!("{label} {}: {}", self.key.code, self.message)
+    }
+
+    fn hint_line(&self, indent: &str) -> Option<String> {
+        (!self.hint.is_empty()).then(|| format!("{indent}hint: {}", self.hint))
     }
 
     fn json(&self) -> Value {
@@ -212,17 +220,36 @@ impl Message {
 
     /// Lists the problems and failovers. Each line starts with our own words, so that none is a command to a mail program.
     fn details(&self) -> String {
+        let items = std::iter::once(&self.main).chain(&self.related);
+        let unlisted = self.related_count.saturating_sub(self.related.len());
+        let more = (unlisted > 0).then(|| format!("and {unlisted} more problems"));
         let mut lines = Vec::new();
-        for item in std::iter::once(&self.main).chain(&self.related) {
-            let label = if self.status == Status::Resolved { "resolved" } else { &item.severity };
-            lines.push(format!("{label} {}: {}", item.key.code, item.message));
-            if !item.hint.is_empty() && self.status != Status::Resolved {
-                lines.push(format!("  hint: {}", item.hint));
+        if self.status == Status::Firing && self.main.key.is(ProblemCode::HostUnreachable) {
+            // The hint for a host ends with its removal, so it comes last.
+            let (hosts, effects): (Vec<&Item>, Vec<&Item>) =
+                items.partition(|item| item.key.is(ProblemCode::HostUnreachable));
+            lines.extend(hosts.iter().map(|host| host.line(&host.severity)));
+            lines.extend(self.failover_lines().iter().map(|line| format!("  {line}")));
+            for effect in effects {
+                lines.push(effect.line("  effect"));
+                lines.extend(effect.hint_line("    ").filter(|_| needs_own_hint(&effect.key.code)));
             }
+            lines.extend(more);
+            lines.extend(hosts.iter().filter_map(|host| host.hint_line("  ")));
+        } else {
+            let is_resolved = self.status == Status::Resolved;
+            for item in items {
+                lines.push(item.line(if is_resolved { "resolved" } else { &item.severity }));
+                lines.extend(item.hint_line("  ").filter(|_| !is_resolved));
+            }
+            lines.extend(more);
+            lines.extend(self.failover_lines());
         }
-        if self.related_count > self.related.len() {
-            lines.push(format!("and {} more problems", self.related_count - self.related.len()));
-        }
+        lines.join("\n")
+    }
+
+    fn failover_lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
         lines.extend(self.failovers.iter().map(|Failover { instance, from, to }| {
             if from == to {
                 format!("failover: {instance} was restarted on {to}")
@@ -233,7 +260,7 @@ impl Message {
         if self.failover_count > self.failovers.len() {
             lines.push(format!("and {} more failovers", self.failover_count - self.failovers.len()));
         }
-        lines.join("\n")
+        lines
     }
 
     /// Returns the body of a webhook; see docs/reference/notifications.md.

@@ -11,6 +11,7 @@ use axum::Extension;
 use axum::response::Response;
 use blixard_cluster::server::now;
 use blixard_proto::api::{self as proto, Freshness};
+use blixard_proto::problem::ProblemGroup;
 use futures_util::stream::{self, StreamExt as _};
 use http::HeaderMap;
 use serde::Serialize;
@@ -47,6 +48,8 @@ struct StatusUpdate<'a> {
     problems: &'a [String],
     /// The first problems, errors before notices.
     problem_details: &'a [proto::Problem],
+    /// The same problems, by cause.
+    problem_groups: Vec<ProblemGroup>,
     /// The number of errors, including those that are not sent.
     problem_count: usize,
     rollouts: &'a [proto::Rollout],
@@ -127,6 +130,7 @@ async fn next(
         cluster: &status.cluster,
         problems: &status.problems[..status.problems.len().min(MAX_PROBLEMS)],
         problem_details: &problems,
+        problem_groups: status.group_problems(&problems),
         problem_count: status.problems.len(),
         rollouts: &status.rollouts,
         reboots: &status.reboots,

@@ -39,9 +39,10 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
         let lost = ["beta (", "gamma ("].iter().all(|name| text.contains(name));
         lost && text.contains("3 servers is reachable; connected: alpha;") && text.contains("`blixard cluster recover`")
     };
-    alpha
+    let outage = alpha
         .wait_for_status("the recovery hint", |status| status.problems.iter().any(|problem| has_recovery_hint(problem)))
         .await;
+    assert!(outage.nodes.iter().all(|host| host.alive == (host.name == "alpha")), "{:?}", outage.nodes);
     let refused = apply(&alpha, manifest(&[("web", "")])).await.unwrap_err();
     assert!(has_recovery_hint(refused.message()), "{refused}");
     assert!(!cluster(&status).confirmed, "no quorum confirmed the status");

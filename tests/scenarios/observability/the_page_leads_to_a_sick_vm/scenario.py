@@ -37,10 +37,10 @@ def visit(name, role, options=""):
 
 
 def notification(text):
-    """Waits for a notification with this message, and returns it."""
+    """Waits for a notification whose message starts with this text, and returns it."""
     seen = wait_for(text, lambda: [json.loads(request.body) for request in receiver.to("/phone")],
-                    lambda seen: row(seen, "message", text))
-    return row(seen, "message", text)
+                    lambda seen: any(one["message"].startswith(text) for one in seen))
+    return next(one for one in seen if one["message"].startswith(text))
 
 
 def region(page, name):

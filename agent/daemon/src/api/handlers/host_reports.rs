@@ -1,6 +1,6 @@
 //! The latest [report](crate::host_report) of each host, which every server keeps in memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use blixard_core::limits;
@@ -16,7 +16,7 @@ use crate::api::view::suspension;
 use crate::api::{Service, parse};
 
 /// A report that is not repeated for this long is dropped, because its host is down or cannot reach this server.
-const EXPIRY: Duration = Duration::from_secs(30);
+pub(crate) const EXPIRY: Duration = Duration::from_secs(30);
 /// Maximum number of jobs, of problems and of copies in one report.
 pub const MAX_ENTRIES: usize = limits::VOLUME_JOBS.max;
 
@@ -43,6 +43,11 @@ fn current(reports: &HostReports) -> impl Iterator<Item = (&NodeName, &proto::Vo
         .iter()
         .filter(move |(_, received)| received.is_current(now))
         .map(|(host, received)| (host, &received.report))
+}
+
+/// Returns the hosts whose reports have not expired.
+pub(crate) fn reporters(reports: &HostReports) -> BTreeSet<NodeName> {
+    current(reports).map(|(host, _)| host.clone()).collect()
 }
 
 /// Adds the reports that have not expired to a status.

@@ -1,5 +1,6 @@
 //! Assembles the cluster status from this node's state.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
@@ -75,6 +76,7 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
         let next = handle.read(|state, _| page_after(state, Some(&last)));
         page = next.map_err(|error| to_status(&error))?;
     }
+    view::leaderless::show_unreachable(&unreachable_without_quorum(api, handle)?, &mut reply);
     host_reports::show_suspensions(&reports.borrow(), &mut reply);
     host_reports::show_guests(&reports.borrow(), reply.instances.iter_mut(), &mut reply.problem_details);
     let mut survival = check_survival(handle, &api.survival).await?;
@@ -88,4 +90,19 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
     }
     reply.add_problems(view::survival::problem(&survival));
     Ok(proto::StatusReply { survival: Some(survival), ..reply })
+}
+
+/// Returns the hosts that this server finds unreachable while it has no leader. It has no links to workers, so their
+/// reports decide.
+fn unreachable_without_quorum(api: &Service, handle: &Handle) -> Result<BTreeSet<NodeId>, Status> {
+    let mut unreachable = handle.unreachable_servers();
+    let reporters = host_reports::reporters(&api.host_reports.borrow());
+    let read = handle.read(|state, raft_status| {
+        if raft_status.is_leaderless_for(host_reports::EXPIRY) {
+            let workers = state.nodes().iter().filter(|(_, member)| member.raft.is_none());
+            unreachable.extend(workers.filter(|(_, member)| !reporters.contains(&member.name)).map(|(node, _)| *node));
+        }
+    });
+    read.map_err(|error| to_status(&error))?;
+    Ok(unreachable)
 }

@@ -408,6 +408,18 @@ mod tests {
     }
 
     #[test]
+    fn a_lost_host_says_what_happens_without_an_operator_and_when() {
+        for (spec, expected) in [
+            (spec(), "the failover of 1 VM begins automatically about 18 s after the loss"),
+            (manual(), "1 VM will wait for the host"),
+        ] {
+            let mut cluster = Cluster::of(3, true);
+            cluster.running(spec, 1);
+            assert_eq!(super::super::lost_host::outlook(&cluster.0, NodeId(1)), [expected]);
+        }
+    }
+
+    #[test]
     fn an_instance_on_an_unreachable_node_shows_what_it_waits_for() {
         let mark_unreachable = Command::SetNodeAlive { node: NodeId(1), alive: false };
         let mut cluster = Cluster::of(3, true);

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 
 use blixard_cluster::server::{self, RaftStatus};
-use blixard_core::command::VolumeDirectory;
 use blixard_core::schedule::awaited_copies;
-use blixard_core::state::{Divergence, EpochPhase, Node, State};
-use blixard_core::types::{Availability, NodeId};
+use blixard_core::state::{Divergence, Node, State};
+use blixard_core::types::NodeId;
 use blixard_host::shared_storage::identity;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::redundancy::{self, Servers};
-use super::surviving_copies::{has_only_current_volumes, safe_step_on};
-use super::{absent_names, failover, maintenance, renewal_label, secret, volumes};
+use super::{absent_names, failover, lost_host, maintenance, renewal_label, secret, volumes};
 
 pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -21,7 +19,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
         let hint = "start a majority of the servers, and check their disks and the network between them";
         problems.push(Problem::new(ProblemCode::NoLeader, Subject::Cluster, "the cluster has no leader", hint));
     }
-    problems.extend(nodes.iter().filter(|node| !node.alive).map(|node| unreachable_host(state, node)));
+    problems.extend(nodes.iter().filter(|node| !node.alive).map(|node| lost_host::problem(state, raft_status, node)));
     problems.extend(redundancy::problem(servers(state, raft_status)));
     problems.extend(failover::frozen(state));
     problems.extend(super::shutdown::problem(state));
@@ -50,43 +48,6 @@ fn servers(state: &State, raft_status: &RaftStatus) -> Servers {
         reachable: voting - members.filter(|(node, _)| !state.is_alive(*node)).count(),
         listed: state.cluster().map_or(0, |cluster| cluster.listed_servers),
     }
-}
-
-fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
-    let name = &node.name;
-    let has_volumes = |directory: &VolumeDirectory| {
-        directory.name.parse().is_ok_and(|id| has_only_current_volumes(state, NodeId(node.id), &id))
-    };
-    let remove = if let Some(step) = safe_step_on(state, NodeId(node.id)) {
-        format!("`blixard node remove {name} --dead` (first, {step})")
-    } else if state.directories_on(NodeId(node.id)).iter().any(has_volumes) {
-        format!("`blixard node remove {name} --dead --abandon-volumes` (restore its volumes elsewhere first)")
-    } else {
-        format!("`blixard node remove {name} --dead`")
-    };
-    let awaits_promotion = |id| state.volumes_on(id) == Some(NodeId(node.id)) && state.has_current_copy(id);
-    let phase = state.nodes().get(&NodeId(node.id)).map(|member| member.lease.phase);
-    let is_rebooting =
-        node.availability() == Some(Availability::Rebooting) || state.is_reboot_requested(NodeId(node.id));
-    let start = if state.absent().contains_key(&NodeId(node.id)) {
-        "stop its agent and run `blixard cluster rejoin` there"
-    } else if is_rebooting {
-        "wait for its reboot; if it does not return, start it"
-    } else {
-        "start it"
-    };
-    let (code, what, hint) = if matches!(phase, Some(EpochPhase::ConfirmedDead)) {
-        (ProblemCode::HostDead, "was confirmed dead", format!("remove it from the cluster with {remove}"))
-    } else if state.copies_on(NodeId(node.id)).any(awaits_promotion) {
-        let hint = format!(
-            "{start}; if it is permanently lost, run `blixard node confirm-dead {name}`, and then {remove} once its VMs \
-             have switched to their standbys"
-        );
-        (ProblemCode::HostUnreachable, "is unreachable", hint)
-    } else {
-        (ProblemCode::HostUnreachable, "is unreachable", format!("{start}, or run {remove} if it is permanently lost"))
-    };
-    Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint)
 }
 
 /// Returns a problem for each of removal, reboot and registration that `node` has yet to complete.

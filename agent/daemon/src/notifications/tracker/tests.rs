@@ -118,7 +118,10 @@ fn a_lost_host_with_fifty_vms_is_one_message_and_its_return_another() {
     leader.fail_over();
     let [firing] = leader.messages(120, &with_all(Code::InstanceDown)).try_into().unwrap();
     assert_eq!((&*firing.main.key.code, firing.related_count, firing.failover_count), ("host-unreachable", 2, 50));
-    assert!(firing.text().starts_with("error host-unreachable: text\n  hint: hint\n"), "{}", firing.text());
+    let text = firing.text();
+    assert!(text.starts_with("error host-unreachable: text\n  failover: web-0 from beta to alpha\n"), "{text}");
+    let end = "  effect redundancy-lost: text\n  effect failover-without-host: text\n    hint: hint\n  hint: hint\n\n";
+    assert!(text.contains(end), "{text}");
     leader.hand_over();
     assert_eq!(leader.titles(3600, &[LOST, NO_SPARE_SERVER, NO_SPARE_HOST]), "");
     leader.status.nodes[1].alive = true;

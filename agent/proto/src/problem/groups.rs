@@ -1,0 +1,184 @@
+//! Arranges problems for users: a lost quorum or host is shown once, with its effects under it.
+//!
+//! Every problem appears exactly once. JSON and metrics have the flat list.
+
+use std::collections::BTreeMap;
+
+use super::ProblemCode as Code;
+use crate::api::{Instance, Problem, StatusReply};
+use crate::state::InstanceState;
+
+/// What the loss of the quorum causes, besides the effects of the lost hosts.
+const OF_QUORUM: &[Code] = &[Code::NoLeader, Code::HostUnreachable, Code::InstancesSuspended, Code::WritesWaiting];
+/// What the loss of any host can cause.
+const OF_ANY_HOST: &[Code] = &[Code::FailoverFrozen, Code::FailoverWithoutHost];
+/// What the loss of a host causes if the problem's subject depends on that host.
+const OF_OWN_HOST: &[Code] = &[
+    Code::RedundancyLost,
+    Code::InstanceUnknown,
+    Code::InstancePending,
+    Code::InstancesSuspended,
+    Code::PrimaryLost,
+    Code::FailoverUnconfirmed,
+    Code::StandbyMissing,
+    Code::StandbyOutOfSync,
+    Code::StandbyUnavailable,
+    Code::WritesWaiting,
+    Code::ServiceUnavailable,
+    Code::FloatingAddressDown,
+];
+
+/// A problem, and those that follow from it.
+#[derive(Debug, serde::Serialize)]
+pub struct ProblemGroup {
+    pub cause: Problem,
+    /// An effect has a hint only if that adds a step to the hint of the cause.
+    pub effects: Vec<Problem>,
+}
+
+/// Returns whether an effect of a lost host has a remedy that the hint for the host lacks.
+#[must_use]
+pub fn needs_own_hint(code: &str) -> bool {
+    let covered = [Code::RedundancyLost, Code::InstanceUnknown, Code::ServiceUnavailable, Code::WritesWaiting];
+    !covered.map(Code::as_str).contains(&code)
+}
+
+impl StatusReply {
+    /// Groups problems of this status by their causes, and keeps their order otherwise.
+    #[must_use]
+    pub fn group_problems(&self, problems: &[Problem]) -> Vec<ProblemGroup> {
+        let quorum = [Code::QuorumLost, Code::NoLeader]
+            .into_iter()
+            .find_map(|code| problems.iter().position(|problem| problem.is(code)));
+        let losses = Losses::new(self, problems);
+        let mut causes = Vec::new();
+        let mut effects: BTreeMap<usize, Vec<Problem>> = BTreeMap::new();
+        for (index, problem) in problems.iter().enumerate() {
+            let host = losses.cause_of(problem);
+            let cause = quorum.filter(|_| host.is_some() || is_any(problem, OF_QUORUM)).or(host);
+            if let Some(cause) = cause.filter(|cause| *cause != index) {
+                let mut effect = problem.clone();
+                // The commands in the hints of effects require a quorum.
+                if quorum.is_some() || !needs_own_hint(&effect.code) {
+                    effect.hint.clear();
+                }
+                effects.entry(cause).or_default().push(effect);
+            } else {
+                causes.push(index);
+            }
+        }
+        causes
+            .into_iter()
+            .map(|index| ProblemGroup {
+                cause: problems[index].clone(),
+                effects: effects.remove(&index).unwrap_or_default(),
+            })
+            .collect()
+    }
+}
+
+/// What depends on lost hosts. Each number is the index of such a host's problem.
+struct Losses<'a> {
+    first: Option<usize>,
+    /// The keys are the kinds and names of subjects, and the floating addresses.
+    dependents: BTreeMap<(&'a str, &'a str), usize>,
+}
+
+impl<'a> Losses<'a> {
+    fn new(status: &'a StatusReply, problems: &'a [Problem]) -> Self {
+        let hosts: BTreeMap<&str, usize> = problems
+            .iter()
+            .enumerate()
+            .filter(|(_, problem)| is_any(problem, &[Code::HostUnreachable, Code::HostDead]))
+            .filter_map(|(index, problem)| Some((problem.subject.as_ref()?.name.as_str(), index)))
+            .collect();
+        let first = hosts.values().copied().min();
+        let mut dependents = BTreeMap::new();
+        for node in &status.nodes {
+            let Some(&loss) = hosts.get(node.name.as_str()) else { continue };
+            dependents.insert(("host", node.name.as_str()), loss);
+            if node.is_voter() {
+                dependents.insert(("cluster", ""), loss);
+            }
+        }
+        for instance in &status.instances {
+            let standby = instance.standby.as_ref().map_or("", |standby| standby.host.as_str());
+            let used = [instance.node.as_str(), instance.volumes_host.as_str(), standby];
+            let own = used.into_iter().find_map(|host| hosts.get(host).copied());
+            if let Some(loss) = own.or_else(|| first.filter(|_| is_displaced(instance))) {
+                dependents.insert(("instance", instance.name.as_str()), loss);
+                dependents.insert(("vm", instance.vm.as_str()), loss);
+            }
+        }
+        for port in status.services.iter().flat_map(|service| &service.ports) {
+            if let Some(&loss) = hosts.get(port.holder.as_str()) {
+                dependents.insert(("address", port.address.as_str()), loss);
+            }
+        }
+        Self { first, dependents }
+    }
+
+    fn cause_of(&self, problem: &Problem) -> Option<usize> {
+        if is_any(problem, OF_ANY_HOST) {
+            return self.first;
+        }
+        let subject = problem.subject.as_ref().filter(|_| is_any(problem, OF_OWN_HOST))?;
+        let key = if problem.is(Code::FloatingAddressDown) {
+            ("address", problem.resource.as_str())
+        } else {
+            (subject.kind.as_str(), subject.name.as_str())
+        };
+        self.dependents.get(&key).copied()
+    }
+}
+
+/// Returns whether an instance has had a host, and now waits for any. A status does not say which one it had.
+fn is_displaced(instance: &Instance) -> bool {
+    instance.state() == Some(InstanceState::Pending) && instance.generation > 0 && instance.volumes_host.is_empty()
+}
+
+fn is_any(problem: &Problem, codes: &[Code]) -> bool {
+    codes.iter().any(|code| problem.is(*code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::Node;
+    use crate::problem::Subject;
+
+    /// Returns the codes of each group after the loss of beta, with `!` for a hint.
+    fn grouped(of_cluster: &[Code]) -> Vec<String> {
+        let mut status = StatusReply::default();
+        for (host, instance) in [("alpha", "web-0"), ("beta", "db-0")] {
+            status.nodes.push(Node { name: host.into(), role: "follower".into(), ..Node::default() });
+            status.instances.push(Instance { name: instance.into(), node: host.into(), ..Instance::default() });
+        }
+        let others = [
+            (Code::HostUnreachable, Subject::Host("beta")),
+            (Code::PrimaryLost, Subject::Instance("db-0")),
+            (Code::BackupOverdue, Subject::Instance("db-0")),
+            (Code::StandbyMissing, Subject::Instance("web-0")),
+        ];
+        let all = of_cluster.iter().map(|code| (*code, Subject::Cluster)).chain(others);
+        let problems: Vec<_> = all.map(|(code, subject)| Problem::new(code, subject, "", "!")).collect();
+        let mut lines = Vec::new();
+        for ProblemGroup { cause, effects } in status.group_problems(&problems) {
+            let codes: Vec<_> = std::iter::once(cause).chain(effects).map(|one| one.code + &one.hint).collect();
+            lines.push(codes.join(" "));
+        }
+        lines
+    }
+
+    #[test]
+    fn a_lost_host_covers_only_what_follows_from_it() {
+        let expected = ["host-unreachable! redundancy-lost primary-lost!", "backup-overdue!", "standby-missing!"];
+        assert_eq!(grouped(&[Code::RedundancyLost]), expected);
+    }
+
+    #[test]
+    fn a_lost_quorum_covers_the_lost_hosts_and_has_the_only_hint() {
+        let expected = ["quorum-lost! no-leader host-unreachable primary-lost", "backup-overdue!", "standby-missing!"];
+        assert_eq!(grouped(&[Code::NoLeader, Code::QuorumLost]), expected);
+    }
+}
