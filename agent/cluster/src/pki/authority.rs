@@ -306,6 +306,7 @@ mod tests {
         let error = Authority::unseal(&sealed, &secrets(2)).unwrap_err();
         let cause = std::error::Error::source(&error).unwrap().to_string();
         assert!(cause.contains("different cluster secret") && cause.contains("cluster.secret_file"), "{cause}");
+        assert!(cause.contains("/var/lib/blixard/cluster-secret"), "{cause}");
     }
 
     #[test]

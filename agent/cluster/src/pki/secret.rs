@@ -35,7 +35,8 @@ pub enum SecretError {
     Length { path: PathBuf, length: usize },
     #[error(
         "cannot decrypt {what}: it was encrypted with a different cluster secret\nhint: put the current cluster \
-         secret in cluster.secret_file; for an older backup, use the secret from the time of the backup"
+         secret in cluster.secret_file (a cluster that began on one host may have generated it there, in \
+         /var/lib/blixard/cluster-secret); for an older backup, use the secret from the time of the backup"
     )]
     Other { what: &'static str },
     #[error(

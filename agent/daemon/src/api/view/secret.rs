@@ -23,7 +23,8 @@ pub fn problems(state: &State) -> Vec<Problem> {
                 "{names} cannot sign certificates: cluster.secret_file does not contain the current cluster secret"
             ),
             format!(
-                "write the current secret to that file on {names}; a byte-order mark or blanks also make it differ"
+                "write the current secret to that file on {names}; a byte-order mark or blanks also make it differ. \
+                 A cluster that began on one host may have generated it there, in /var/lib/blixard/cluster-secret"
             ),
         )
     });
