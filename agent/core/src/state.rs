@@ -387,6 +387,12 @@ impl State {
     pub fn node_info(&self, node: NodeId) -> Option<&NodeInfo> {
         self.nodes.get(&node)?.info.as_ref()
     }
+
+    /// Returns whether a node offers no CPUs, and has no instance or standby left from a time when it did.
+    pub fn is_witness(&self, node: NodeId) -> bool {
+        self.node_info(node).is_some_and(|info| info.resources.cpus == 0) && self.used(node).cpus == 0
+    }
+
     pub fn node_liveness(&self, node: NodeId) -> Option<NodeLiveness> {
         self.node_liveness.get(&node).copied()
     }

@@ -17,7 +17,7 @@ mod volumes;
 pub const CHECKS: [(&str, &str, Check); 18] = [
     ("clock", "the clocks are within a second of each other", clock),
     ("watchdog", "every fence has a watchdog device", watchdog),
-    ("kvm", "every host can use KVM", kvm),
+    ("kvm", "every host that runs VMs can use KVM", kvm),
     ("bridge", "all bridges are up and have an uplink", bridge),
     ("mtu", "the MTUs of the bridges and their ports match", mtu),
     ("firewall", "no firewall rule was found that drops bridged traffic", network::firewall),
@@ -97,6 +97,10 @@ impl Host {
     pub fn new(node: proto::Node, facts: proto::Examination, asked_at: u64, received_at: u64) -> Self {
         let ahead = |own: u64, here: u64| own.wrapping_sub(here).cast_signed();
         Self { clock_offset_ms: (ahead(facts.answered_at, received_at), ahead(facts.asked_at, asked_at)), node, facts }
+    }
+
+    fn is_witness(&self) -> bool {
+        self.node.worker.as_ref().is_some_and(proto::Worker::is_witness)
     }
 
     fn release(&self) -> (u64, Vec<u64>) {
@@ -227,6 +231,9 @@ fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
 }
 
 fn watchdog(host: &Host, _: &Cluster) -> Vec<Verdict> {
+    if host.is_witness() {
+        return vec![ok("a witness needs no fence")];
+    }
     let no_fence = host.node.worker.as_ref().map(|worker| &worker.no_fence).filter(|why| !why.is_empty());
     vec![match (no_fence, host.facts.watchdogs.as_slice()) {
         (Some(why), _) => warning(
@@ -262,6 +269,9 @@ pub(crate) fn watchdog_flaw(active: &[String]) -> Option<(&'static str, &'static
 }
 
 fn kvm(host: &Host, _: &Cluster) -> Vec<Verdict> {
+    if host.is_witness() {
+        return vec![ok("a witness needs no KVM")];
+    }
     let fix = "enable virtualization in the firmware, and add kvm-intel or kvm-amd to boot.kernelModules";
     vec![match (host.facts.kvm, host.node.worker.as_ref().map_or(host.facts.kvm, |worker| worker.kvm)) {
         (true, true) => ok("KVM is available"),

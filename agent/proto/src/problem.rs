@@ -56,6 +56,7 @@ problem_codes! {
     RedundancyLost = "redundancy-lost", Error;
     NoRedundancy = "no-redundancy", Notice;
     FailoverWithoutHost = "failover-without-host", Notice;
+    FailoverNeedsRestart = "failover-needs-restart", Notice;
     FailoverFrozen = "failover-frozen", Error;
     ClusterShutdown = "cluster-shutdown", Error;
     RejoinPending = "rejoin-pending", Error;

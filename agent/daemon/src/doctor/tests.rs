@@ -51,6 +51,16 @@ fn failing_checks(
 }
 
 #[test]
+fn a_witness_needs_neither_a_fence_nor_kvm() {
+    let mut gamma = healthy("gamma");
+    gamma.facts.kvm = false;
+    let cpus = Some(proto::Amount::default());
+    gamma.node.worker = Some(proto::Worker { cpus, no_fence: "it is a VM".to_owned(), ..proto::Worker::default() });
+    let failing = failing_checks(Ok(gamma), Vec::new());
+    assert!(failing.is_empty(), "{failing:?}");
+}
+
+#[test]
 fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     type Flaw = fn(&mut Host);
     let flaws: [(&str, Severity, Flaw); 38] = [

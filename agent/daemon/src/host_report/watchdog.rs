@@ -20,9 +20,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs until the agent stops.
 pub async fn monitor(handle: Handle, config: Config, output: watch::Sender<Vec<Problem>>) {
     let host = config.name();
-    while let Ok(has_fence) = handle.read(|state, _| state.has_fence()) {
-        // Nothing fails over from the only server.
-        let problem = if config.fence.watchdog.is_none() || handle.servers().is_empty() {
+    while let Ok((has_fence, is_witness)) = handle.read(|state, own| (state.has_fence(), state.is_witness(own.node))) {
+        // Nothing fails over from a witness, or from the only server.
+        let problem = if config.fence.watchdog.is_none() || is_witness || handle.servers().is_empty() {
             None
         } else {
             match lease::status(&config.node.run_dir).await.ok().map(|status| status.stage) {

@@ -94,6 +94,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::QuorumLost
         | Code::StatusUnconfirmed
         | Code::NoRedundancy
+        | Code::FailoverNeedsRestart
         | Code::HypervisorOutdated
         | Code::BootLoaderMissing
         | Code::UserDataIgnored

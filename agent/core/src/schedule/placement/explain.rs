@@ -71,6 +71,10 @@ impl Capacity {
             failover_reserve(state, id),
         ];
         move |node, report| {
+            // The remedy of any other reason would suggest that the instance could run there.
+            if state.is_witness(node) {
+                return report(UnfitReason::Witness);
+            }
             let copy = standby.filter(|standby| standby.node == node);
             let is_home = home.is_some_and(|(home, _)| *home == node);
             if let Some((_, member)) = home.filter(|_| !is_home && copy.is_none()) {

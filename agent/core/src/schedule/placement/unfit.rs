@@ -17,6 +17,8 @@ mod text;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum UnfitReason {
     NotRegistered,
+    /// See [`State::is_witness`].
+    Witness,
     /// The node cannot stop an automatic instance in time.
     NoFence {
         why: String,
@@ -234,6 +236,9 @@ pub(crate) fn check_host(
         Demand::OfTask(labels) => return check_labels(info, labels, report),
         Demand::OfInstance(requirements) => requirements,
     };
+    if state.is_witness(id) {
+        return report(UnfitReason::Witness);
+    }
     let Requirements { constraints, failover, scarce_runner, has_firewall, .. } = requirements;
     check_constraints(node, constraints, report)?;
     if constraints.host.is_none()

@@ -68,6 +68,7 @@ impl Outage {
             Self::Manual(Some(ManualFailoverReason::LocalState)) => {
                 return format!("{name} has its only volumes there");
             }
+            Self::Manual(None) => return format!("{name} has manual failover until it is restarted"),
             Self::Manual(_) => return format!("{name} has manual failover"),
             Self::NoCurrentCopy => return format!("{name} has no other copy of its volumes that is in sync"),
             Self::Frozen => {
@@ -297,7 +298,7 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
     }
     let others = state.nodes().keys().copied().filter(|node| *node != gone && standby.is_none_or(|only| only == *node));
     let check = |node| Some((node, search.capacity.check_instance(state, id, node, &request, &mut Err).err()?));
-    let mut reasons = others.filter_map(check);
+    let mut reasons = others.filter(|node| !state.is_witness(*node)).filter_map(check);
     // A node that lacks only the runner comes closest.
     let lacks_runner = |(_, reason): &(NodeId, UnfitReason)| matches!(reason, UnfitReason::NoRunner(_));
     let closest = request.requirements.scarce_runner.as_ref().and_then(|_| reasons.clone().find(lacks_runner));

@@ -2,7 +2,7 @@
 
 use blixard_core::lease::failover_wait;
 use blixard_core::manifest::VmSpec;
-use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
+use blixard_core::state::{CachedState, EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
 use blixard_core::types::{Failover, InstanceId, Need, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -44,11 +44,11 @@ pub fn frozen(state: &State) -> Option<Problem> {
     })
 }
 
-/// Returns a problem for each reachable node that cannot arm its fence. If no node can, the cluster uses only manual
-/// failover and there is no problem.
+/// Returns a problem for each reachable node that cannot arm its fence, except for witnesses. If no node can, the
+/// cluster uses only manual failover and there is no problem.
 pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = Problem> {
     let why = |node: &proto::Node| Some(node.worker.as_ref()?.no_fence.clone()).filter(|why| !why.is_empty());
-    let answering = nodes.iter().filter(|node| node.alive && state.has_fence());
+    let answering = nodes.iter().filter(|node| node.alive && state.has_fence() && !state.is_witness(NodeId(node.id)));
     answering.filter_map(move |node| {
         let name = &node.name;
         Some(Problem::new(
@@ -57,6 +57,26 @@ pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = Pr
             format!("host {name} has no fence, so it cannot run VMs with automatic failover: {}", why(node)?),
             format!("see `journalctl -u blixard-fence` on {name}"),
         ))
+    })
+}
+
+/// Returns a notice for an instance that was placed before it could have automatic failover, as in a smaller cluster.
+///
+/// Its host must have a lease, because the instance could otherwise not start there again.
+pub fn awaited_restart(state: &CachedState<'_>, id: &InstanceId) -> Option<Problem> {
+    let placement = state.running_placement(id)?;
+    if placement.unit.failover == Failover::Automatic || placement.is_finished() || state.runs_everywhere(&id.vm) {
+        return None;
+    }
+    let spec = state.desired_spec(id)?;
+    let has_lease = state.is_alive(placement.node) && state.nodes().get(&placement.node)?.lease.arming().is_some();
+    (has_lease && state.failover(&spec) == Failover::Automatic).then(|| {
+        Problem::new(
+            ProblemCode::FailoverNeedsRestart,
+            Subject::Instance(&id.to_string()),
+            format!("{id} was started with manual failover, and gets automatic failover only after a restart"),
+            format!("run `blixard vm restart {id}` when convenient"),
+        )
     })
 }
 
@@ -470,6 +490,44 @@ mod tests {
         assert!(problems(false, "it is a VM").is_empty() && problems(true, "").is_empty());
         let [problem] = problems(true, "it is a VM").try_into().unwrap();
         assert!(problem.message.starts_with("host node3 ") && problem.message.ends_with(": it is a VM"), "{problem:?}");
+    }
+
+    #[test]
+    fn a_witness_needs_no_fence() {
+        let mut cluster = Cluster::of(3, true);
+        cluster.apply(Command::RegisterNode {
+            node: NodeId(3),
+            address: "127.0.0.1:1".parse().unwrap(),
+            understands: Level(1),
+            role: NodeRole::Auto,
+            info: NodeInfo::new(Resources::default(), "aarch64-linux"),
+            secrets: None,
+            boot: Hash::of(b"a boot"),
+        });
+        for (id, problems) in [(2, 1), (3, 0)] {
+            let worker = Some(proto::Worker { no_fence: "it is a VM".to_owned(), ..proto::Worker::default() });
+            let node = proto::Node { id, alive: true, worker, ..proto::Node::default() };
+            assert_eq!(unfenced(&cluster.0, &[node]).count(), problems, "node{id}");
+        }
+    }
+
+    #[test]
+    fn a_restart_is_advised_only_if_it_would_make_failover_automatic() {
+        let hint = |cluster: &Cluster| {
+            awaited_restart(&CachedState::new(&cluster.0), &"web-0".parse().unwrap()).map(|problem| problem.hint)
+        };
+        for servers in [1, 3] {
+            let mut cluster = Cluster::of(servers, true);
+            cluster.running(spec(), 1);
+            assert_eq!(hint(&cluster), None, "{servers} servers");
+        }
+        let mut cluster = Cluster::of(3, true);
+        cluster.running(manual(), 1);
+        assert_eq!(hint(&cluster), None);
+        cluster.declare(spec());
+        assert!(hint(&cluster).unwrap().contains("`blixard vm restart web-0`"));
+        cluster.apply(Command::SetNodeAlive { node: NodeId(1), alive: false });
+        assert_eq!(hint(&cluster), None);
     }
 
     #[test]

@@ -55,6 +55,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
         page.problems.extend(rules::problem(state, id));
+        page.problems.extend(failover::awaited_restart(state, id));
         page.problems.extend(suspension::repeated(id, inner, server::now()));
         page.problems.extend(network_problem(state, id, inner));
         page.problems.extend(storage_problem(state, id, inner));

@@ -11,6 +11,7 @@ impl fmt::Display for UnfitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotRegistered => write!(f, "has not registered yet"),
+            Self::Witness => write!(f, "is a witness, which runs no VMs"),
             Self::NoFence { why } => write!(f, "has no fence, which automatic failover requires: {why}"),
             Self::NotArmed => write!(f, "has no lease"),
             Self::OldFence => write!(f, "has a fence that is too old for this VM; drain and reboot the host"),
@@ -77,6 +78,7 @@ impl UnfitReason {
             Self::NotRegistered | Self::NotAlive { .. } => format!("start {host} and its agent"),
             Self::NoFence { .. } | Self::NotArmed => format!("see `blixard doctor {host}`, or set failover to manual"),
             Self::OldFence | Self::Lacks(Need::Reset) => format!("run `blixard rollout reboot {host}`"),
+            Self::Witness => format!("use another host; resources.reserve.cpus leaves {host} no CPUs for VMs"),
             Self::Leaving => "add another host".to_owned(),
             Self::Cordoned | Self::Draining => format!("run `blixard node uncordon {host}`"),
             Self::Rebooting => format!("wait until {host} has rebooted"),

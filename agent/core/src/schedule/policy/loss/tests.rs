@@ -3,7 +3,7 @@ use serde_json::json;
 use super::*;
 use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::replication::CopyReport;
-use crate::state::tests::{Fixture, db, id, ruled, vm};
+use crate::state::tests::{Fixture, db, id, node_info, register, ruled, vm};
 use crate::types::{Availability, Priority};
 
 fn outages(fixture: &Fixture, node: u64) -> Vec<String> {
@@ -27,6 +27,35 @@ fn an_instance_without_capacity_is_named_with_the_host_that_comes_closest() {
     let fixture = start(json!({}), &[with_memory("db", 3000), with_memory("mail", 2500), with_memory("web", 1500)]);
     assert_eq!(outages(&fixture, 1), ["db needs 3000 MiB, node3 has 2596 MiB free"]);
     assert_eq!(outages(&fixture, 2), [""; 0]);
+}
+
+fn withdraw_cpus(fixture: &mut Fixture, node: u64) {
+    let mut info = node_info();
+    info.resources.cpus = 0;
+    fixture.propose(register(node, info));
+}
+
+#[test]
+fn a_witness_is_never_offered_as_capacity() {
+    let mut fixture = Fixture::of_nodes(3);
+    withdraw_cpus(&mut fixture, 3);
+    let agent = ruled(vm("agent", 3), json!({ "everywhere": true }));
+    fixture.declare(&[("agent", agent.clone()), ("web", ruled(vm("web", 2), json!({ "antiAffinity": ["web"] })))]);
+    fixture.converge();
+    let [outage] = outages(&fixture, 1).try_into().unwrap();
+    assert!(outage.contains("has no other eligible host (node2: "), "{outage}");
+    let capacity = crate::schedule::Capacity::new(&fixture.state);
+    assert_eq!(capacity.explain_fully(&fixture.state, &id("agent-2"), &agent)[2].1, [UnfitReason::Witness]);
+    assert_eq!(capacity.spare_replicas(&fixture.state, &id("agent-0"), &agent).len(), 1);
+}
+
+#[test]
+fn a_standby_is_not_yet_a_witness() {
+    let mut fixture = Fixture::with_db(3, &db(2));
+    fixture.report_copy(1, CopyReport::InSync);
+    withdraw_cpus(&mut fixture, 2);
+    withdraw_cpus(&mut fixture, 3);
+    assert_eq!([2, 3].map(|node| fixture.state.is_witness(NodeId(node))), [false, true]);
 }
 
 #[test]
