@@ -14,7 +14,7 @@ import secrets
 import shlex
 from pathlib import Path
 
-from facts import is_of_another_machine
+from facts import Table, is_of_another_machine
 from lock import Locks
 from outcome import errors_of, find_member, has_members, has_quorum, read_status, report, wait_for_status
 from preview import ask_about_removals, record_losses, refuse_losses, show_losses, show_plan
@@ -83,7 +83,7 @@ def deploy(hosts: list[Host], locks: Locks, arguments: argparse.Namespace) -> No
         return
     ask_about_removals(removed)
     record_losses(losses)
-    install(systems, locks, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
+    install(members_first(systems, status), locks, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
     if arguments.boot:
         print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
     else:
@@ -104,6 +104,12 @@ def build_and_copy(hosts: list[Host], *, is_dry_run: bool) -> dict[Host, str]:
         uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", "check its free disk space")
         nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
     return systems
+
+
+def members_first(systems: dict[Host, str], status: Table) -> dict[Host, str]:
+    """New hosts that are a majority would bootstrap a second cluster while no member has its port open."""
+    members = {node["name"] for node in status.get("nodes", [])}
+    return {host: systems[host] for host in sorted(systems, key=lambda host: host.name not in members)}
 
 
 def install(systems: dict[Host, str], locks: Locks, *, is_for_next_boot: bool, timeout: int) -> None:
@@ -164,7 +170,8 @@ def share_secret(hosts: list[Host], may_create: bool) -> None:
     if not owners and not may_create:
         raise Failure("none of these hosts has the cluster secret, but a skipped one may", "deploy without --skip")
     if not owners and any(has_quorum(read_status(host)) for host in hosts):
-        raise Failure(f"the cluster is running, but no host has its secret in {SECRET}", "copy the current secret there")
+        raise Failure(f"the cluster is running, but no host has its secret in {SECRET}",
+                      "copy the current secret there; a single host generates it in /var/lib/blixard/cluster-secret")
     secret = next(iter(owners.values()), base64.b64encode(secrets.token_hex(32).encode()).decode())
     for host in hosts:
         if host not in owners:

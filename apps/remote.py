@@ -38,6 +38,7 @@ class Host:
     address: str
     # The socket of a shared SSH connection. Without one, each command is a login.
     control_path: Path | None = None
+    is_witness: bool = False
 
     @property
     def bracketed(self) -> str:
@@ -108,19 +109,21 @@ def read_hosts() -> list[Host]:
     if not Path("site.nix").exists():
         raise Failure("this directory has no site.nix", "run the command in the directory of your flake")
     unreadable = Failure("cannot read the hosts in site.nix", "correct the file")
-    addresses = "builtins.mapAttrs (_: host: toString host.address or null)"
-    listed = json.loads(nix(unreadable, "eval", "--json", "--file", "site.nix", "hosts", "--apply", addresses))
-    hosts = [_parse_host(name, address) for name, address in listed.items()]
+    fields = "builtins.mapAttrs (_: host: [ (toString host.address or null) (host.witness or false) ])"
+    listed = json.loads(nix(unreadable, "eval", "--json", "--file", "site.nix", "hosts", "--apply", fields))
+    hosts = [_parse_host(name, address, witness) for name, (address, witness) in listed.items()]
     if not hosts or len({host.address for host in hosts}) < len(hosts):
         raise Failure("site.nix has no host, or two with the same address", "give each host its own address")
     return hosts
 
 
-def _parse_host(name: str, address: str) -> Host:
+def _parse_host(name: str, address: str, witness: object) -> Host:
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", name):
         raise Failure(f"{name!r} in site.nix is not a valid host name", "use lower-case letters, digits and inner hyphens")
+    if not isinstance(witness, bool):
+        raise Failure(f"hosts.{name}.witness in site.nix is {witness!r}", "set it to true or false, without quotes")
     try:
-        return Host(name, str(ipaddress.ip_address(address)))
+        return Host(name, str(ipaddress.ip_address(address)), is_witness=witness)
     except ValueError:
         raise Failure(f"hosts.{name}.address in site.nix is {address!r}", "set it to the host's IP address") from None
 

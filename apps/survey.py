@@ -18,6 +18,8 @@ VIRTUAL_HOST = """it is a virtual machine, so its VMs fail over only after `blix
   Its hypervisor can pause it together with its watchdog. When it resumes, its VMs would run although they have started
   elsewhere. To accept that risk, set services.blixard.settings.fence.allow_virtual_hosts = true in host.nix."""
 NO_KVM = "it has no /dev/kvm, so no VM starts on it or fails over to it. Enable virtualisation, or nested virtualisation."
+NEEDS_BUILDER = """it is aarch64, so this workstation needs a remote builder for aarch64-linux, or emulation.
+  On NixOS, set boot.binfmt.emulatedSystems = [ "aarch64-linux" ]."""
 GENERATED_HEADER = "# Do not modify this file!"
 UNCHECKED = """is the plain output of nixos-generate-config, which can lack RAID, LUKS, mount options and kernel parameters.
   Before the next reboot, follow "Check an existing hardware file" in Blixard's docs/reference/survey.md."""
@@ -35,13 +37,14 @@ def main() -> None:
     for host in listed:
         if host.name not in skipped:
             sections = read(host)
-            cpu_models.add(sections["cpu-model"])
+            if not host.is_witness:
+                cpu_models.add(sections["cpu-model"])
             if not record(host, sections):
                 incomplete.append(host.name)
         elif not all(path.exists() for path in files_of(host)):
             host.say("warning: the flake does not build until this host is surveyed, or removed from site.nix")
     if len(listed) < 3:
-        print("warning: automatic failover requires three hosts")
+        print("warning: automatic failover requires three hosts; the third can be a small witness")
     if len(cpu_models) > 1:
         print('warning: the CPUs differ. For live migration, set services.blixard.cpuModel = "x86-64-v2" in vms.nix.')
     if incomplete:
@@ -64,8 +67,9 @@ def read(host: Host) -> dict[str, str]:
         raise Failure(error.message,
                       f"check that `ssh root@{host.address}` logs in with a key; "
                       f"to leave it out, run `nix run .#survey -- --skip {host.name}`") from None
-    if sections["architecture"] != "x86_64":
-        raise Failure(f"{host.name}: the template is for x86_64 hosts", "add Blixard to a flake of your own")
+    if sections["architecture"] not in (("x86_64", "aarch64") if host.is_witness else ("x86_64",)):
+        raise Failure(f"{host.name}: the template is for x86_64 hosts, and only a witness can be aarch64",
+                      f"set hosts.{host.name}.witness = true in site.nix, or add Blixard to a flake of your own")
     return sections
 
 
@@ -85,10 +89,12 @@ def record(host: Host, sections: dict[str, str]) -> bool:
         warnings.append(f"{hardware} {UNCHECKED}")
     if is_of_another_machine(path, host.address, sections["links"]):
         warnings.append(f"{path} does not describe the machine at {host.address}. Delete its files, or correct site.nix.")
-    if sections["hypervisor"] not in ("", "none"):
+    if sections["hypervisor"] not in ("", "none") and not host.is_witness:
         warnings.append(VIRTUAL_HOST)
-    if not sections["kvm"]:
+    if not sections["kvm"] and not host.is_witness:
         warnings.append(NO_KVM)
+    if sections["architecture"] == "aarch64":
+        warnings.append(NEEDS_BUILDER)
     for warning in warnings:
         host.say(f"warning: {warning}")
     for gap in gaps:

@@ -23,6 +23,13 @@ class FakeHost:
         return "active" if self.has_agent else "failed"
 
 
+class Order(unittest.TestCase):
+    def test_members_switch_before_new_hosts(self):
+        systems = {FakeHost(name): name for name in ["alpha", "beta", "gamma"]}
+        ordered = deploy.members_first(systems, {"nodes": [{"name": "gamma"}]})
+        self.assertEqual(list(ordered.values()), ["gamma", "alpha", "beta"])
+
+
 class Surveys(LocalHostTest):
     def test_a_disk_may_be_unplugged_if_the_host_boots_without_it(self):
         self.enterContext(contextlib.chdir(self.root))

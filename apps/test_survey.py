@@ -21,13 +21,14 @@ class Command(unittest.TestCase):
         self.output = self.enterContext(contextlib.redirect_stdout(io.StringIO()))
         self.enterContext(contextlib.redirect_stderr(self.output))
 
-    def run_survey(self, sections, *arguments):
+    def run_survey(self, sections, *arguments, is_witness=False):
         def respond(target, *_):
             if target.name == "beta":
                 raise Unreachable("beta: no route", "none")
             return "".join(f"\n@@ {name}\n{text}" for name, text in sections.items())
 
-        with (mock.patch("survey.read_hosts", return_value=[Host("alpha", ADDRESS), Host("beta", "203.0.113.6")]),
+        hosts = [Host("alpha", ADDRESS, is_witness=is_witness), Host("beta", "203.0.113.6")]
+        with (mock.patch("survey.read_hosts", return_value=hosts),
               mock.patch.object(Host, "run", respond), mock.patch("sys.argv", ["survey", *arguments])):
             survey.main()
 
@@ -50,3 +51,10 @@ class Command(unittest.TestCase):
         self.run_survey(host(crypttab="a"), "--skip=beta")
         self.assertEqual(HARDWARE.read_text(), DETECTED)
         self.assertRegex(self.output.getvalue(), "(?s)crypttab.*Before the next reboot")
+
+    def test_only_a_witness_can_be_an_aarch64_vm_without_kvm(self):
+        sections = host(architecture="aarch64", hypervisor="kvm", kvm="")
+        self.assertRaisesRegex(Failure, "hosts.alpha.witness", self.run_survey, sections, "--skip=beta")
+        self.run_survey(sections, "--skip=beta", is_witness=True)
+        self.assertIn("remote builder", self.output.getvalue())
+        self.assertNotRegex(self.output.getvalue(), "virtual machine|/dev/kvm")

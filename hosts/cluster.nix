@@ -11,6 +11,10 @@ let
   specialArgs = { inherit blixard inputs site; };
   nameIfEmpty = path: value: if value == "" then lib.concatStringsSep "." path else null;
   empty = lib.collect lib.isString (lib.mapAttrsRecursive nameIfEmpty site);
+  isWitness = name: site.hosts.${name}.witness or false;
+  firstVmHost = lib.findFirst (
+    name: !isWitness name
+  ) (throw "site.nix needs a host that is not a witness.") (lib.attrNames site.hosts);
 
   surveyed =
     name: toModule:
@@ -27,11 +31,13 @@ let
     name: own:
     lib.nixosSystem {
       inherit specialArgs;
+      # The hardware file overrides this.
       system = "x86_64-linux";
       modules = own.modules or [ ] ++ [
         blixard.nixosModules.default
         (import ./agent.nix { inherit site; })
         ./generations.nix
+        { imports = lib.optional (isWitness name) ./witness.nix; }
         (file "host.nix")
         (surveyed "hardware-${name}.nix" lib.id)
         (surveyed "facts-${name}.json" (
@@ -51,12 +57,22 @@ let
   passInputs = { config, ... }: {
     config.specialArgs = lib.mkIf (config.config != null) { inputs = lib.mkDefault inputs; };
   };
+  warnOfTwoHosts = { config, ... }: {
+    warnings =
+      lib.optional
+        (
+          lib.length (lib.attrNames site.hosts) == 2
+          && lib.any (vm: vm.volumes.replicas > 1) (lib.attrValues config.services.blixard.vms)
+        )
+        "site.nix has only two hosts. While the leading one is down, the replicated VMs of the other cannot write. Add a third host with witness = true.";
+  };
   manifest = blixard.lib.mkManifest {
     inherit specialArgs;
-    # Guests use the first host's packages, with its overlays.
-    inherit (lib.head (lib.attrValues hosts)) pkgs;
+    # Guests use this host's packages, with its overlays.
+    inherit (hosts.${firstVmHost}) pkgs;
     modules = [
       (file "vms.nix")
+      warnOfTwoHosts
       {
         options.services.blixard.vms = lib.mkOption {
           type = lib.types.nullOr (lib.types.attrsOf (lib.types.submodule passInputs));

@@ -58,7 +58,8 @@ let
   neededBridges = map (lib.removePrefix "bridge:") (
     lib.filter (lib.hasPrefix "bridge:") rendered.needs
   );
-  missingBridges = lib.subtractLists ownBridges (lib.unique neededBridges);
+  runsVms = !site.hosts.${name}.witness or false;
+  missingBridges = lib.optionals runsVms (lib.subtractLists ownBridges (lib.unique neededBridges));
 
   inherit (site.hosts.${name}) address;
   inherit (config) networking;
@@ -101,19 +102,23 @@ in
     }
   ];
   warnings =
-    lib.optional (settings.vms.bridge == null && rendered.bridgedVms != [ ])
+    lib.optional (runsVms && settings.vms.bridge == null && rendered.bridgedVms != [ ])
       "${name} has no bridge, so the taps of ${toString rendered.bridgedVms} are connected to nothing. Set bridge = true in site.nix, or replace the taps in microvm.interfaces with the VM's option network."
     ++ map (
       bridge:
       "${name} has no bridge ${bridge}, so the VMs that name it cannot run there. Create it in host.nix, or give their interfaces type = \"tap\" without a bridge, and set bridge = true in site.nix."
     ) missingBridges
     ++
-      map (key: "hosts.${name}.${key} in site.nix has no effect. A host has only address and modules.")
+      map
+        (
+          key: "hosts.${name}.${key} in site.nix has no effect. A host has only address, modules and witness."
+        )
         (
           lib.attrNames (
             removeAttrs site.hosts.${name} [
               "address"
               "modules"
+              "witness"
             ]
           )
         );

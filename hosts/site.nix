@@ -4,6 +4,7 @@
   sshKey = "";
 
   # The IP address that each host has now. For configuration of a single host, add files: `alpha.modules = [ ./alpha.nix ];`.
+  # A witness only votes, so it can be a small VM or an aarch64 board: `gamma.witness = true;`.
   hosts = {
     alpha.address = "";
     beta.address = "";

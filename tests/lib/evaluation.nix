@@ -18,6 +18,7 @@ builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   private-networks = ./private-networks.nix;
   vm-firewalls = ./vm-firewalls.nix;
   services = ./services.nix;
+  small-sites = ./small-sites.nix;
   refusals = ./refusals.nix;
   released-guests = ../released/guests.nix;
 }

@@ -7,7 +7,9 @@
 }:
 let
   nixpkgs = {
-    legacyPackages.x86_64-linux = import pkgs.path { system = "x86_64-linux"; };
+    legacyPackages = lib.genAttrs [ "aarch64-linux" "x86_64-linux" ] (
+      system: import pkgs.path { inherit system; }
+    );
     lib = lib // {
       nixosSystem = import (pkgs.path + "/nixos/lib/eval-config.nix");
     };
