@@ -31,6 +31,7 @@ let
     serviceConfig = import ../lib/confined.nix // {
       # A VM that outlives its daemon is killed, and so restarted. virtiofsd also exits with status 0 after some errors, so the
       # status is unreliable. The PID is saved first, because the VM may already have started again when the daemon is gone.
+      # The wait lets the console service record a reset first; see VCPU_TIMEOUT in agent/host/src/console/monitor.rs.
       ExecStartPre = privileged instance ''${hypervisorPid} > "$2"'';
       ExecStopPost = privileged instance ''
         pid=0

@@ -19,6 +19,9 @@ use crate::runner::Runner;
 /// that the next boot is stopped before it mounts a volume.
 const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_RESET_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a hypervisor with shares may take to exit after its vCPUs have. Together with one poll interval, this is
+/// less than the 3 seconds after which the unit of a share kills the VM without a cause.
+const VCPU_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A guest's exit, as observed by the console service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -48,6 +51,9 @@ pub struct GuestMonitor {
 struct ResetDetector {
     /// The thread of the first vCPU. A reset replaces it, which no guest can fake or hide.
     vcpu: Option<PathBuf>,
+    /// A reset disconnects virtiofsd, which exits. The hypervisor then waits for it, and creates no new vCPU.
+    has_shares: bool,
+    vcpu_missing_since: Option<Instant>,
     next_check: Instant,
 }
 
@@ -55,8 +61,13 @@ impl GuestMonitor {
     /// Returns `None` for a run that the launcher of an older release started.
     pub fn open(unit: &str, files: RunFiles, now: Instant) -> Option<Self> {
         let run = run_dir::read::<RunRecord>(&files.run()).ok()??;
-        let resets = Runner::new(&run.runner).uses_hypervisor("cloud-hypervisor");
-        let resets = resets.then_some(ResetDetector { vcpu: None, next_check: now });
+        let runner = Runner::new(&run.runner);
+        let resets = runner.uses_hypervisor("cloud-hypervisor").then(|| ResetDetector {
+            vcpu: None,
+            has_shares: !runner.virtiofs_shares().is_empty(),
+            vcpu_missing_since: None,
+            next_check: now,
+        });
         let scanner = match run_dir::read::<SavedMessage>(&files.message()) {
             Ok(Some(saved)) if saved.pid == run.pid => KernelMessageScanner::after(saved.message, now),
             _ => KernelMessageScanner::default(),
@@ -106,12 +117,17 @@ impl GuestMonitor {
         if resets.vcpu.as_ref().is_some_and(|thread| thread.exists()) {
             return None;
         }
+        let cause = self.scanner.cause_at_reset();
         let is_reset = match first_vcpu(self.pid) {
             Some(thread) => resets.vcpu.replace(thread).is_some(),
             // The thread is not visible if the runner starts the hypervisor as a child process.
-            None => resets.vcpu.is_none() && self.scanner.has_booted_again(),
+            None if resets.vcpu.is_none() => self.scanner.has_booted_again(),
+            None => {
+                let is_overdue = now >= *resets.vcpu_missing_since.get_or_insert(now) + VCPU_TIMEOUT;
+                resets.has_shares && is_overdue && cause != ExitCause::Shutdown && is_alive(self.pid)
+            }
         };
-        is_reset.then(|| self.scanner.cause_at_reset())
+        is_reset.then_some(cause)
     }
 
     /// Kills the hypervisor. The cause is recorded first, for the unit's `ExecStopPost=`.
@@ -156,15 +172,23 @@ fn first_vcpu(pid: u32) -> Option<PathBuf> {
     threads.find(|thread| fs::read(thread.join("comm")).is_ok_and(|name| name == b"vcpu0\n"))
 }
 
+/// A killed process keeps its console open while the kernel frees its memory, but has no command line by then.
+fn is_alive(pid: u32) -> bool {
+    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
+    use std::sync::{Mutex, mpsc};
     use std::thread;
 
     use blixard_core::types::Generation;
 
     use super::*;
     use crate::run_dir::RunDir;
+
+    /// Held by each test that creates a `vcpu0`, because tests share their process.
+    static VCPU: Mutex<()> = Mutex::new(());
 
     /// Monitors this process as if it were the hypervisor.
     fn watch(dir: &Path, hypervisor: &str, now: Instant) -> GuestMonitor {
@@ -193,6 +217,7 @@ mod tests {
 
     #[test]
     fn a_new_vcpu_thread_is_a_reset_and_console_text_alone_is_not() {
+        let _exclusive = VCPU.lock();
         let dir = tempfile::tempdir().unwrap();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
@@ -210,6 +235,27 @@ mod tests {
             with_vcpu(|| [panicked.check_stopped(at(6)), silent.check_stopped(at(6)), qemu.check_stopped(at(6))]);
         assert_eq!(causes, [Some(ExitCause::KernelPanic), Some(ExitCause::Reset), None]);
         assert_eq!(qemu.deadline(), None, "an idle console needs no timer");
+    }
+
+    #[test]
+    fn a_hypervisor_that_waits_for_its_shares_without_a_vcpu_has_been_reset() {
+        let _exclusive = VCPU.lock();
+        let dir = tempfile::tempdir().unwrap();
+        let start = Instant::now();
+        let unshared = watch(dir.path(), "cloud-hypervisor", start);
+        fs::create_dir_all(dir.path().join("share/microvm/virtiofs/store")).unwrap();
+        let [mut panicked, silent, mut powered_off, killed] =
+            [(); 4].map(|()| watch(dir.path(), "cloud-hypervisor", start));
+        panicked.scan(b"[ 9.1] Kernel panic - not syncing: x\n", start);
+        powered_off.scan(b"[ 9.1] reboot: Power down\n", start);
+        let mut monitors = [killed, panicked, silent, powered_off, unshared];
+        let check = |monitors: &mut [GuestMonitor; 5], seconds: u64| {
+            monitors.each_mut().map(|monitor| monitor.check_stopped(start + Duration::from_secs(seconds)))
+        };
+        assert_eq!(with_vcpu(|| check(&mut monitors, 0)), [None; 5]);
+        monitors[0].pid = u32::MAX;
+        assert_eq!(check(&mut monitors, 1), [None; 5], "the hypervisor may be exiting");
+        assert_eq!(check(&mut monitors, 2), [None, Some(ExitCause::KernelPanic), Some(ExitCause::Reset), None, None]);
     }
 
     #[test]
