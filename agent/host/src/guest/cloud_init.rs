@@ -11,7 +11,7 @@ use blixard_core::limits;
 use blixard_core::unit::VmUnit;
 use blixard_sys::input;
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::user_data;
 use crate::files::fd_link;
@@ -65,6 +65,11 @@ fn build(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, CloudInitErr
             contents = with_addresses(&contents, runner, unit)
                 .map_err(|source| CloudInitError::NetworkConfig { path, source })?;
         }
+        if name == NETWORK_CONFIG
+            && let Some(repaired) = without_empty_nameservers(&contents)
+        {
+            contents = repaired;
+        }
         files.push((name, contents));
     }
     format(&files).map(Some).map_err(CloudInitError::Install)
@@ -84,6 +89,20 @@ fn with_addresses(config: &[u8], runner: &Runner, unit: &VmUnit) -> serde_json::
     serde_json::to_vec(&config)
 }
 
+/// Removes each `nameservers` without a server, for which cloud-init logs a traceback. Returns `None` for other formats.
+///
+/// The module cannot omit them, because a changed runner restarts its VM.
+fn without_empty_nameservers(config: &[u8]) -> Option<Vec<u8>> {
+    let mut config: Value = serde_json::from_slice(config).ok()?;
+    let empty = json!({ "addresses": [] });
+    for entry in config.get_mut("ethernets")?.as_object_mut()?.values_mut().filter_map(Value::as_object_mut) {
+        if entry.get("nameservers") == Some(&empty) {
+            entry.remove("nameservers");
+        }
+    }
+    serde_json::to_vec(&config).ok()
+}
+
 /// Returns a FAT file system with these files.
 fn format(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; DISK_BYTES]);
@@ -101,7 +120,6 @@ fn format(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
 mod tests {
     use blixard_core::unit::UnitAddresses;
     use blixard_sys::error_chain;
-    use serde_json::json;
 
     use super::*;
     use crate::launcher::tests::unit;
@@ -127,6 +145,20 @@ mod tests {
         let config: Value = read(build(&runner, &unit).unwrap().unwrap(), NETWORK_CONFIG).parse().unwrap();
         assert_eq!(config["ethernets"]["eth0"], entry(1));
         assert_eq!(config["ethernets"]["eth1"]["addresses"], json!(["10.0.0.5/24", "fd00::5/64"]));
+    }
+
+    #[test]
+    fn only_an_empty_list_of_nameservers_is_removed() {
+        let on_disk = |config: &str| {
+            let runner =
+                TestRunner::with(&[("bin/blixard-cloud-init", "#: network-config network\n"), ("network", config)]);
+            read(build(&runner, &unit("web-0")).unwrap().unwrap(), NETWORK_CONFIG)
+        };
+        let kept = json!({ "nameservers": { "addresses": ["10.0.0.1"] } });
+        let config = json!({ "ethernets": { "eth0": { "nameservers": { "addresses": [] } }, "eth1": kept } });
+        let repaired: Value = on_disk(&config.to_string()).parse().unwrap();
+        assert_eq!(repaired, json!({ "ethernets": { "eth0": {}, "eth1": kept } }));
+        assert_eq!(on_disk("version: 2\n"), "version: 2\n");
     }
 
     #[test]
