@@ -13,26 +13,59 @@ let
   hasStatic = lib.any (interface: interface.addresses != [ ]) interfaces;
   hasAddresses = hasStatic || vm.addresses != [ ];
 
+  isIpv6 = lib.hasInfix ":";
+  nameOf = interface: "eth${toString interface.position}";
+  # The gateway of a rented address is often outside its subnet.
+  outsideGateways =
+    interface:
+    lib.filter (
+      gateway: !lib.any (own: (parseInterface own).isOnLink gateway) interface.addresses
+    ) interface.gateway;
+
+  # The ifupdown renderer names no device in its routes, so it cannot reach such a gateway at all.
+  addMissingRoute =
+    interface: gateway:
+    let
+      route = "ip -${if isIpv6 gateway then "6" else "4"} route";
+      target = "${gateway} dev ${nameOf interface}";
+    in
+    ''
+      if ! ${route} show dev ${nameOf interface} | grep -q ^default; then
+        ${route} replace ${target} && ${route} add default via ${target} || true
+      fi
+    '';
+  missingRoutes = lib.concatMap (
+    interface: map (addMissingRoute interface) (outsideGateways interface)
+  ) interfaces;
+
   ethernet =
     interface:
     let
-      name = "eth${toString interface.position}";
+      name = nameOf interface;
       inherit (interface.network) private;
       route = gateway: {
-        to = if lib.hasInfix ":" gateway then "::/0" else "0.0.0.0/0";
+        to = if isIpv6 gateway then "::/0" else "0.0.0.0/0";
         via = gateway;
       };
-      # The gateway of a rented address is often outside its subnet.
-      onLink =
+      # Only netplan honours on-link. The other renderers need a route to the gateway, and some fail if that has no `via`.
+      staticRoutes =
         gateway:
-        lib.optionalAttrs (!lib.any (own: (parseInterface own).isOnLink gateway) interface.addresses) {
-          on-link = true;
-        };
+        if lib.elem gateway (outsideGateways interface) then
+          [
+            {
+              to = "${gateway}/${if isIpv6 gateway then "128" else "32"}";
+              via = if isIpv6 gateway then "::" else "0.0.0.0";
+              scope = "link";
+            }
+            (route gateway // { on-link = true; })
+          ]
+        else
+          [ (route gateway) ];
       addressing =
         if interface.addresses != [ ] then
           {
             inherit (interface) addresses;
-            routes = map (gateway: route gateway // onLink gateway) interface.gateway;
+            routes = lib.concatMap staticRoutes interface.gateway;
             nameservers.addresses = interface.dns;
           }
         else if interface.network == null then
@@ -79,6 +112,10 @@ let
     ++ lib.optional hasStatic {
       type = "text/cloud-boothook";
       content = builtins.readFile ./network-updates.sh;
+    }
+    ++ lib.optional (missingRoutes != [ ]) {
+      type = "text/cloud-boothook";
+      content = "#!/bin/sh\n${lib.concatStrings missingRoutes}";
     }
     ++ lib.optional (vm.credentials != { }) {
       type = "text/cloud-boothook";

@@ -159,6 +159,20 @@ in
     addresses = [ "172.20.0.5/24" ];
     gateway = [ "172.20.0.255" ];
   }) { };
+  "a gateway outside the subnet gets a route" =
+    honoured
+      (static {
+        addresses = [ "172.20.0.5/32" ];
+        gateway = [ "172.21.0.1" ];
+      })
+      { }
+      (
+        _: replicas:
+        lib.all (text: lib.any (has text) (lib.attrValues (lib.head replicas))) [
+          "172.21.0.1/32"
+          "add default via 172.21.0.1 dev eth0"
+        ]
+      );
   "a gateway without an address" = refused "no static address" (static {
     gateway = [ "172.20.0.1" ];
   }) { };
