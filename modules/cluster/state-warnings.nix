@@ -1,4 +1,4 @@
-# Warnings about what a guest loses with its root file system at every start: its user ids, and its key for secrets.
+# Warnings about what a guest loses with its root file system at every start: its services' data, its user ids, and its key for secrets.
 { lib }:
 vm:
 let
@@ -23,6 +23,33 @@ let
     usesSysusers
     usesUserborn
     ;
+
+  serviceData =
+    let
+      disks = filter (fs: fs.fsType != "tmpfs") (lib.attrValues guest.fileSystems);
+      declared = map (lib.removeSuffix "/") (vm.savedFiles ++ lib.catAttrs "mountPoint" disks);
+      # A scratch volume, or keeping only a part of the directory, is a decision too.
+      isDecided = path: persists path || any (other: isWithin other path || isWithin path other) declared;
+      outermost = paths: filter (path: !any (other: other != path && isWithin other path) paths) paths;
+      lost = outermost (
+        filter (path: !isDecided path) (import ../guest/data-directories.nix { inherit lib; } guest)
+      );
+      # One volume at /var/lib also keeps the user ids.
+      mountPoints = lib.unique (map (path: if isWithin "/var/lib" path then "/var/lib" else path) lost);
+      images = lib.subtractLists (lib.catAttrs "image" microvm.volumes) (
+        [ "state.img" ]
+        ++ lib.imap1 (index: _: "state-${toString (index + 1)}.img") (microvm.volumes ++ mountPoints)
+      );
+      volumes = lib.zipListsWith (
+        image: mountPoint: ''{ image = "${image}"; mountPoint = "${mountPoint}"; size = 10240; }''
+      ) images mountPoints;
+    in
+    optional (!vm.stateless && lost != [ ]) ''
+      the guest keeps ${lib.concatStringsSep ", " lost} in memory, so every restart erases that data.
+      If the VM already runs, copy the data out first. Then append this to its microvm.volumes:
+        ${lib.concatStringsSep "\n  " volumes}
+      If the data is disposable, set the VM's option stateless = true instead.
+    '';
 
   userIds =
     let
@@ -116,4 +143,4 @@ let
         ''
     );
 in
-userIds ++ lib.concatMap missingKey decrypters
+serviceData ++ userIds ++ lib.concatMap missingKey decrypters

@@ -50,6 +50,14 @@ in
         keep the VM on its host. They prevent live migration, so a move or a drain restarts the VM.
       '';
     };
+    stateless = mkOption {
+      type = types.bool;
+      default = false;
+      description = ''
+        Whether the guest may lose everything outside its volumes and saved files at each restart. Otherwise, the build warns
+        if a service in {option}`config` keeps its data in memory. It has no other effect.
+      '';
+    };
     snapshotBeforeUpdate = mkOption {
       type = types.bool;
       default = false;

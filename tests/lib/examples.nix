@@ -71,7 +71,10 @@ let
         file = name: if name == target then pastedInto name text else filledIn name;
       };
       inherit (hosts.alpha) config;
-      failed = map (each: each.message) (lib.filter (each: !each.assertion) config.assertions);
+      # No example may keep a service's data in memory.
+      failed =
+        map (each: each.message) (lib.filter (each: !each.assertion) config.assertions)
+        ++ lib.filter (hasInfix "erases that data") config.services.blixard.manifestFile.warnings;
       files = [
         config.services.blixard.rendered.config
         config.services.blixard.manifestFile

@@ -92,11 +92,15 @@ let
 
   addresses = {
     "Tailscale" = {
-      vm = networked { services.tailscale.enable = true; };
+      vm = networked { services.tailscale.enable = true; } // {
+        stateless = true;
+      };
       holds = hasAddress;
     };
     "NetBird" = {
-      vm = networked { services.netbird.enable = true; };
+      vm = networked { services.netbird.enable = true; } // {
+        stateless = true;
+      };
       holds = hasAddress;
     };
     "WireGuard" = {
