@@ -21,6 +21,7 @@ let
   replica = import ../guest/replica.nix { inherit lib; };
 
   imageDevices = import ../image/devices.nix { inherit lib; };
+  pciAddress = import ../lib/pci-address.nix { inherit lib; };
   shareRefusals = import ./share-refusals.nix { inherit lib; };
   commonAddresses = import ../guest/common-addresses.nix { inherit lib; };
 
@@ -189,6 +190,7 @@ let
         interface:
         interface.bridge or null != null && builtins.match "[^/: [:cntrl:]]{1,15}" interface.bridge == null
       ) microvm.interfaces;
+      badPci = lib.filter (path: pciAddress path == null) uses.pci;
       badMacs = lib.filter (
         interface: builtins.match "([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}" interface.mac == null
       ) microvm.interfaces;
@@ -198,6 +200,13 @@ let
       message = "${option}: ${text}";
     }) (shareRefusals name vm ++ map (hostImageRefusal name) hostImages)
     ++ [
+      {
+        assertion = badPci == [ ];
+        message = ''
+          ${option}: "${head badPci}" in microvm.devices is not a PCI address.
+          Use the first column of `lspci -D` on its host, such as 0000:01:00.0.
+        '';
+      }
       {
         assertion = !vm.stated.vcpus;
         message = ''

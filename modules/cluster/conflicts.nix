@@ -1,4 +1,4 @@
-# Reports addresses and host ports that two VMs cannot share. assertions.nix compares their identities.
+# Reports addresses, host ports and PCI devices that two VMs cannot share. assertions.nix compares their identities.
 { config, lib, ... }:
 let
   inherit (lib) concatMap filter;
@@ -121,6 +121,13 @@ let
     services.blixard.vms: ${a.name} and ${b.name} both use port ${toString a.port}/${a.protocol} of their host, where only one of them can have it.
     Change one of the ports.
   '') (pairs sharePort ports);
+
+  # Only a warning, because two VMs may take turns.
+  devices = ofEachVm (_: vm: map (address: { inherit address; }) vm.uses.pci or [ ]);
+  sameDevices = map ({ a, b }: ''
+    services.blixard.vms: ${a.name} and ${b.name} both use the PCI device ${a.address} of ${a.vm.host}, so one fails to start while the other runs.
+    Remove it from the microvm.devices of one, or keep one stopped.
+  '') (pairs (a: b: a.address == b.address && a.vm.host == b.vm.host) devices);
 in
 {
   options.services.blixard.rendered.claims = lib.mkOption {
@@ -143,6 +150,6 @@ in
       assertion = false;
       inherit (conflict) message;
     }) ofAddresses.right;
-    warnings = map (conflict: conflict.message) ofAddresses.wrong ++ samePorts;
+    warnings = map (conflict: conflict.message) ofAddresses.wrong ++ samePorts ++ sameDevices;
   };
 }

@@ -56,7 +56,7 @@ let
     lib.remove vm.hypervisor (import ../lib/hypervisors.nix)
   );
   droppedDisks = lib.optionals (ownDrives != [ ]) (lib.subtractLists (pathsOf ownDrives) images);
-  cloudHypervisor = lib.getVersion microvm.cloud-hypervisor.package;
+  faults = filter (fault: fault ? effect) (import ../lib/bad-versions.nix { inherit lib; } microvm);
   cutOff = "so every stop, update and drain forcibly powers the VM off, and unsynced writes and saved files are lost";
 in
 optional neverStops ''
@@ -126,17 +126,10 @@ optional neverStops ''
         microvm.hugepageMem is not considered in placement, so the VM may be placed on a host without huge pages, where it fails to start.
         Give the hosts that have them a label, and set the VM's option requires.
       ''
-  ++
-    optional
-      (
-        vm.hypervisor == "cloud-hypervisor"
-        && lib.any (volume: volume ? imageType) microvm.volumes
-        && lib.versionOlder cloudHypervisor "50.1"
-      )
-      ''
-        cloud-hypervisor ${cloudHypervisor} rejects the image_type of the disk ${lib.head images}, so the VM fails to start.
-        Update nixpkgs, or set microvm.cloud-hypervisor.package to version 50.1 or newer.
-      ''
+  ++ map (fault: ''
+    ${vm.hypervisor} ${lib.getVersion microvm.${vm.hypervisor}.package} ${fault.effect}.
+    Update nixpkgs, or set microvm.${vm.hypervisor}.package to version ${fault.instead}.
+  '') faults
   ++ optional (vm.hypervisor == "crosvm" && lib.any (share: share.proto == "9p") microvm.shares) ''
     9p shares do not work with microvm.nix's runner for crosvm.
     Set proto = "virtiofs" in the share.

@@ -7,6 +7,8 @@ let
   identity = import ./identity.nix { inherit lib; };
   inherit (import ./shared-storage.nix { inherit lib; }) relocate withSharedStorage;
   virtiofsd = import ../lib/virtiofsd.nix { inherit lib; };
+  badVersions = import ../lib/bad-versions.nix { inherit lib; };
+  pciAddress = import ../lib/pci-address.nix { inherit lib; };
 
   persistent = vm: microvm: map (relocate microvm.hostName vm) vm.persistentVolumes;
 
@@ -147,6 +149,36 @@ let
         // microvm.firecracker.extraConfig;
       };
     };
+
+  isFirecrackerOnX86 =
+    vm: microvm: microvm.hypervisor == "firecracker" && vm.evaluated.pkgs.stdenv.hostPlatform.isx86_64;
+
+  # The shutdown request is a key press. With microvm.nix's i8042.nopnp, the guest finds no keyboard. The last value counts.
+  withFirecrackerKeyboard =
+    vm: microvm:
+    optionalAttrs (isFirecrackerOnX86 vm microvm && !elem "i8042.nopnp=0" microvm.kernelParams) {
+      kernelParams = [ "i8042.nopnp=0" ] ++ microvm.kernelParams;
+    };
+
+  # microvm.nix enables SMT, with which Firecracker accepts only one vCPU or an even number.
+  withFirecrackerOddVcpus =
+    vm: microvm:
+    optionalAttrs (isFirecrackerOnX86 vm microvm && microvm.vcpu > 1 && lib.mod microvm.vcpu 2 == 1) {
+      firecracker = lib.recursiveUpdate { extraConfig.machine-config.smt = false; } microvm.firecracker;
+    };
+
+  withWorkarounds = _: microvm: lib.mergeAttrsList (lib.catAttrs "workaround" (badVersions microvm));
+
+  # assertions.nix refuses a path that is not an address.
+  withFullPciAddresses = _: microvm: {
+    devices = map (
+      device:
+      device
+      // optionalAttrs (device.bus == "pci") {
+        path = lib.defaultTo device.path (pciAddress device.path);
+      }
+    ) microvm.devices;
+  };
 in
 # Replica k of the VM `name`, whose options are `vm`.
 name: vm: k:
@@ -158,6 +190,10 @@ lib.foldl' (microvm: step: microvm // step vm microvm) vm.evaluated.config.micro
   withSharedStorage
   withVolumeList
   withFirecrackerFlush
+  withFirecrackerKeyboard
+  withFirecrackerOddVcpus
+  withWorkarounds
+  withFullPciAddresses
   withSnapshotBeforeUpdate
   withService
 ]

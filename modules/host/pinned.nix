@@ -52,9 +52,13 @@ let
     name: uses:
     let
       own = "${pkgs.coreutils}/bin/chown ${vms.user}:${vms.group}";
-      need = used: ''
-        [ -e ${escapeShellArg used} ] || { echo ${escapeShellArg "blixard: cannot start ${name}-0: ${node.name} has no ${used}"} >&2; exit 1; }
+      require = file: problem: ''
+        [ -e ${escapeShellArg file} ] || { echo ${escapeShellArg "blixard: cannot start ${name}-0: ${problem}"} >&2; exit 1; }
       '';
+      need = used: require used "${node.name} has no ${used}";
+      needIommu =
+        address:
+        require "/sys/bus/pci/devices/${address}/iommu_group" "${node.name} has no IOMMU for the PCI device ${address}; enable VT-d or AMD-Vi in its firmware, and on Intel add intel_iommu=on to boot.kernelParams";
     in
     ''
       set -eu
@@ -67,6 +71,7 @@ let
       ++ map (interface: "/sys/class/net/${interface.link}") uses.interfaces
       ++ map (path: "/sys/bus/pci/devices/${path}") uses.pci
     )
+    + concatMapStrings needIommu uses.pci
     + concatMapStrings (disk: ''
       ${own} ${escapeShellArg disk.image}
     '') uses.disks

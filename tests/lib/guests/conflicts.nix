@@ -8,6 +8,21 @@ let
       system.stateVersion = "26.05";
     };
   };
+  withPci = path: {
+    microvm.devices = [
+      {
+        bus = "pci";
+        inherit path;
+      }
+    ];
+  };
+  onePciDevice =
+    otherHost:
+    lib.recursiveUpdate (twice (number: withPci (if number == "1" then "0A:00.0" else "0000:0a:00.0")))
+      {
+        vm.host = "alpha";
+        host.services.blixard.vms.other.host = otherHost;
+      };
   interface = number: {
     id = "vm${number}";
     mac = "02:00:00:00:00:0${number}";
@@ -100,6 +115,23 @@ in
   "one host port in two zones" = lib.recursiveUpdate forwarding {
     vm.requires.zone = "a";
     host.services.blixard.vms.other.requires.zone = "b";
+  };
+  "one PCI device" = onePciDevice "alpha" // {
+    warned = "both use the PCI device 0000:0a:00.0";
+  };
+  "one PCI address on two hosts, which check their IOMMU first" = onePciDevice "beta" // {
+    holds =
+      { units, ... }:
+      lib.hasInfix "no IOMMU for the PCI device 0000:0a:00.0" (
+        lib.head (lib.splitString "driver_override" units."blixard-vm@web-0".serviceConfig.ExecStartPre)
+      );
+  };
+  "a PCI id instead of an address" = {
+    vm = {
+      host = "alpha";
+      config = withPci "10de:1c82";
+    };
+    refused = "not a PCI address";
   };
   "one CID under QEMU" = withCid "qemu" // {
     refused = "vsock CID";

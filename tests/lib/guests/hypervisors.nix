@@ -1,5 +1,5 @@
 # Cases for ../guests.nix: what a hypervisor lacks, or is given past Blixard.
-{ pkgs, ... }:
+{ lib, pkgs, ... }:
 let
   inherit (import ./parts.nix) share;
   # The credential is a disk.
@@ -10,8 +10,45 @@ let
       inherit hypervisor;
     };
   };
+  memoryOf = version: expected: {
+    vm.config.microvm = {
+      hypervisor = "cloud-hypervisor";
+      vsock.cid = 3;
+      cloud-hypervisor.package = pkgs.cloud-hypervisor // {
+        inherit version;
+      };
+      # Puts the text of the scripts into the runner's build command.
+      vmHostPackages = pkgs // {
+        writeShellScript = _: text: text;
+      };
+    };
+    holds =
+      { host, ... }:
+      lib.hasInfix "--memory '${expected},size=" (lib.head host.services.blixard.vms.web.runners)
+      .buildCommand;
+  };
 in
-{
+lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
+  "Firecracker has a keyboard, and three vCPUs" = {
+    vm.config.microvm = {
+      hypervisor = "firecracker";
+      vcpu = 3;
+    };
+    holds =
+      { replica, ... }:
+      lib.elem "i8042.nopnp=0" replica.kernelParams
+      && !replica.firecracker.extraConfig.machine-config.smt;
+  };
+  "Firecracker loses vsock" = warned "no vsock connection after a pause" "firecracker" {
+    vsock.cid = 3;
+    firecracker.package = pkgs.firecracker // {
+      version = "1.16.1";
+    };
+  };
+}
+// {
+  "cloud-hypervisor 52 gets shared memory" = memoryOf "52.0" "shared=on";
+  "cloud-hypervisor 53 keeps private memory" = memoryOf "53.0" "mergeable=on,shared=off";
   "a writable disk in the arguments" = warned "\"file=b.img\" is not a volume" "qemu" {
     qemu.extraArgs = [
       "-drive"
