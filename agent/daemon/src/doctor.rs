@@ -99,10 +99,6 @@ impl Host {
         Self { clock_offset_ms: (ahead(facts.answered_at, received_at), ahead(facts.asked_at, asked_at)), node, facts }
     }
 
-    fn is_witness(&self) -> bool {
-        self.node.worker.as_ref().is_some_and(proto::Worker::is_witness)
-    }
-
     fn release(&self) -> (u64, Vec<u64>) {
         (self.facts.agent_level, self.facts.version.split('.').filter_map(|number| number.parse().ok()).collect())
     }
@@ -231,7 +227,7 @@ fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
 }
 
 fn watchdog(host: &Host, _: &Cluster) -> Vec<Verdict> {
-    if host.is_witness() {
+    if host.node.is_witness() {
         return vec![ok("a witness needs no fence")];
     }
     let no_fence = host.node.worker.as_ref().map(|worker| &worker.no_fence).filter(|why| !why.is_empty());
@@ -269,7 +265,7 @@ pub(crate) fn watchdog_flaw(active: &[String]) -> Option<(&'static str, &'static
 }
 
 fn kvm(host: &Host, _: &Cluster) -> Vec<Verdict> {
-    if host.is_witness() {
+    if host.node.is_witness() {
         return vec![ok("a witness needs no KVM")];
     }
     let fix = "enable virtualization in the firmware, and add kvm-intel or kvm-amd to boot.kernelModules";

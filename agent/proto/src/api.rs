@@ -121,11 +121,6 @@ pub fn down_vms(steps: &[PlanStep]) -> Vec<String> {
 }
 
 impl Worker {
-    /// Returns whether the host offers no CPUs, so that no VM is placed on it.
-    pub fn is_witness(&self) -> bool {
-        self.cpus.is_some_and(|cpus| cpus.total == 0)
-    }
-
     /// Returns the host's CPUs before overcommit. Agents without overcommit send no `max_vcpus`.
     pub fn cpus_before_overcommit(&self) -> u64 {
         if self.max_vcpus > 0 { self.max_vcpus.into() } else { self.cpus.map_or(0, |cpus| cpus.total) }

@@ -229,4 +229,9 @@ impl Node {
     pub fn is_voter(&self) -> bool {
         self.role().is_some_and(MemberRole::is_voter)
     }
+
+    /// Returns whether the node offers no CPUs, so that no VM is placed on it.
+    pub fn is_witness(&self) -> bool {
+        self.worker.as_ref().and_then(|worker| worker.cpus).is_some_and(|cpus| cpus.total == 0)
+    }
 }

@@ -97,6 +97,17 @@ async fn a_start_runs_an_exited_instance_again_and_spares_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_start_does_not_overtake_the_stop_of_an_exited_instance() {
+    let fixture = start_without_restarts(&[&runner("web-0")]).await;
+    fixture.host.units.exit_vm("web-0", Exit::Exited(0));
+    fixture.agent.wait_for_status("the exit", |status| status.instances[0].state == "stopped").await;
+    fixture.host.units.change(|units| units.blocked_operation = Some("stop"));
+    fixture.ok(&["vm", "stop", "web"]);
+    fixture.agent.wait_for_status("the stop", |status| status.instances[0].state == "stopping").await;
+    assert!(fixture.fails(&["vm", "start", "web"]).contains("it is still stopping"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_start_runs_an_exited_instance_that_has_left_its_host() {
     let fixture = start_without_restarts(&[&runner("web-0")]).await;
     fixture.host.units.exit_vm("web-0", Exit::Exited(0));

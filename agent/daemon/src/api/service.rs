@@ -134,6 +134,9 @@ impl proto::api_server::Api for Service {
     ) -> Result<Response<proto::SetVmRunningReply>, Status> {
         let proto::SetVmRunningRequest { name, running } = request.into_inner();
         let name = parse(&name)?;
+        if running {
+            self.wait_until_exits_are_cleared(&name).await?;
+        }
         let index = self.change_vm(&name, Command::SetVmRunning { name: name.clone(), running }).await?;
         Ok(Response::new(proto::SetVmRunningReply { index }))
     }

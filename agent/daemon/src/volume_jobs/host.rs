@@ -3,19 +3,14 @@
 use blixard_core::types::Availability;
 use blixard_proto::api as proto;
 
-/// Returns whether a host offers no CPUs, so that no VM could use volumes there.
-pub fn is_witness(host: &proto::Node) -> bool {
-    host.worker.as_ref().and_then(|worker| worker.cpus).is_some_and(|cpus| cpus.total == 0)
-}
-
 /// Returns the host that has responded, which may be the only one with the backups. For a witness, returns the reachable
 /// host with the most free memory instead, preferably an active one. If there is none, the witness refuses a restore.
 pub fn substitute(status: &proto::StatusReply) -> String {
     let own = status.cluster.as_ref().map_or("", |cluster| cluster.answered_by.as_str());
-    if !status.nodes.iter().any(|host| host.name == own && is_witness(host)) {
+    if !status.nodes.iter().any(|host| host.name == own && host.is_witness()) {
         return own.to_owned();
     }
-    let candidates = status.nodes.iter().filter(|host| host.alive && host.worker.is_some() && !is_witness(host));
+    let candidates = status.nodes.iter().filter(|host| host.alive && host.worker.is_some() && !host.is_witness());
     let best = candidates.max_by_key(|host| {
         let is_active = !host.leaving && host.availability() == Some(Availability::Active);
         let memory_mib = host.worker.as_ref().and_then(|worker| worker.memory_mib).unwrap_or_default();

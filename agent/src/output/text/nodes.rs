@@ -30,7 +30,7 @@ fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
     let worker = node.worker.clone().unwrap_or_default();
     let amount = |amount: Option<proto::Amount>, unit: &str| match amount {
         // Nothing can be placed on an unreachable node or a witness, so its capacity is hidden.
-        Some(amount) if node.alive && !worker.is_witness() => format!("{}/{}{unit}", amount.free, amount.total),
+        Some(amount) if node.alive && !node.is_witness() => format!("{}/{}{unit}", amount.free, amount.total),
         _ => "-".to_owned(),
     };
     let state = match node.availability() {
@@ -55,7 +55,7 @@ fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
         state,
         style.since(node.since).into(),
         lease,
-        if worker.is_witness() { "witness".into() } else { amount(worker.cpus, "").into() },
+        if node.is_witness() { "witness".into() } else { amount(worker.cpus, "").into() },
         amount(worker.memory_mib, " MiB").into(),
         amount(worker.disk_mib, " MiB").into(),
         node.address.as_str().into(),

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use blixard_core::state::MOVE_TO_COPY_SINCE;
 use blixard_core::types::StorePath;
-use blixard_daemon::volume_jobs::host::is_witness;
 use blixard_host::account::AccountIds;
 use blixard_host::backup::catalog::{Backup, Catalog};
 use blixard_host::backup::error::OperationError;
@@ -49,7 +48,7 @@ impl Job {
         }
         let role = self.role()?;
         let own = self.config.name().as_str();
-        if self.cluster.overview()?.hosts.iter().any(|host| host.name == own && is_witness(host)) && !self.is_home() {
+        if self.cluster.overview()?.hosts.iter().any(|host| host.name == own && host.is_witness()) && !self.is_home() {
             return Err(JobError::Witness { host: own.to_owned() });
         }
         Ok(role)
