@@ -26,7 +26,7 @@ const MAX_ATTEMPTS: u32 = 20;
 const DELAY_STEP: Duration = Duration::from_secs(1);
 
 /// For each instance, when the marker was written that this agent has last acted on.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct ClockSyncs(Mutex<BTreeMap<InstanceId, Option<SystemTime>>>);
 
 impl ClockSyncs {
