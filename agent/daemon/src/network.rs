@@ -88,7 +88,7 @@ pub fn spawn(
         facts: watch::Sender::new(Facts {
             endpoint: status.endpoint,
             faults,
-            services: service_report(&status, boot_time::now()),
+            services: service_report(&status, &directory, boot_time::now()),
             firewalls: firewall_report(&status, None),
             ..Facts::default()
         }),
@@ -154,7 +154,7 @@ fn firewall_report(status: &Status, error: Option<&str>) -> Option<Box<FirewallR
     (report != FirewallReport::default()).then(|| Box::new(report))
 }
 
-fn service_report(status: &Status, now: BootTime) -> Option<Box<ServiceReport>> {
+fn service_report(status: &Status, directory: &Directory, now: BootTime) -> Option<Box<ServiceReport>> {
     let mut report = status.services.clone()?;
     // An address expires without the network service, or stays.
     report.held.retain(|ip| UdpSocket::bind((*ip, 0)).is_ok());
@@ -162,8 +162,25 @@ fn service_report(status: &Status, now: BootTime) -> Option<Box<ServiceReport>> 
         // The kernel continues to forward, so stops still wait for this host. Only the network service could move an address.
         report.attached.clone_from(&report.held);
         report.released.clear();
+    } else if status.updated_at.until(now) > 2 * exchange::POLL_INTERVAL {
+        // The service has missed a pass. An address that is assigned to this host now would wait for it.
+        report.attached.retain(|ip| directory.services.holdings.contains_key(ip));
     }
     Some(Box::new(report))
+}
+
+/// The time of the last status that has missed a directory.
+#[derive(Default)]
+struct Lateness(Option<BootTime>);
+
+impl Lateness {
+    /// Only a newer status ends the lateness. The report of it changes the directory again, which must not.
+    fn is_late(&mut self, updated_at: BootTime, written_at: BootTime, now: BootTime) -> bool {
+        if updated_at < written_at && written_at.until(now) > exchange::POLL_INTERVAL {
+            self.0 = Some(updated_at);
+        }
+        self.0 == Some(updated_at)
+    }
 }
 
 fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
@@ -239,10 +256,9 @@ impl Network {
     }
 
     /// Returns why this host does not have the declared firewalls.
-    fn firewall_error(&self, status: &Status) -> Option<String> {
+    fn firewall_error(&self, status: &Status, lateness: &mut Lateness) -> Option<String> {
         let now = boot_time::now();
-        let written_at = *self.written_at.borrow();
-        let is_late = status.updated_at < written_at && written_at.until(now) > exchange::POLL_INTERVAL;
+        let is_late = lateness.is_late(status.updated_at, *self.written_at.borrow(), now);
         let error =
             status.firewall_error(now).or(is_late.then_some("blixard-taps.service has not applied the last change"));
         let is_used = self.directory.borrow().firewalls.is_used;
@@ -251,13 +267,14 @@ impl Network {
 
     async fn watch_status(&self, host: &NodeName) {
         let mut directory = self.directory.subscribe();
+        let mut lateness = Lateness::default();
         loop {
             let status = Status::read(&self.run_dir);
-            let firewall_error = self.firewall_error(&status);
+            let firewall_error = self.firewall_error(&status, &mut lateness);
             self.update_facts(|facts| {
                 facts.firewalls = firewall_report(&status, firewall_error.as_deref());
                 facts.endpoint = status.endpoint;
-                facts.services = service_report(&status, boot_time::now());
+                facts.services = service_report(&status, &directory.borrow(), boot_time::now());
                 facts.networks =
                     directory.borrow().networks.keys().filter(|name| status.has_network(name)).cloned().collect();
             });
@@ -281,9 +298,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_with_an_expired_status_still_forwards_but_takes_no_floating_address() {
+    fn a_host_with_an_old_status_still_forwards_but_takes_no_floating_address() {
         let mut status = Status::default();
         status.services = Some(ServiceReport { attached: [[192, 0, 2, 80].into()].into(), ..ServiceReport::default() });
-        assert_eq!(service_report(&status, status.updated_at.after(Duration::from_secs(99))), Some(Box::default()));
+        let attached = [6, 11, 99].map(|seconds| {
+            let now = status.updated_at.after(Duration::from_secs(seconds));
+            service_report(&status, &Directory::default(), now).unwrap().attached.len()
+        });
+        assert_eq!(attached, [1, 0, 0]);
+    }
+
+    #[test]
+    fn a_late_service_stays_late_until_its_next_status() {
+        let at = |seconds| BootTime::default().after(Duration::from_secs(seconds));
+        let mut lateness = Lateness::default();
+        let steps = [(0, 1, 2), (0, 1, 7), (0, 8, 9), (10, 8, 11)];
+        let late = steps.map(|(updated, written, now)| lateness.is_late(at(updated), at(written), at(now)));
+        assert_eq!(late, [false, true, true, false]);
     }
 }

@@ -48,6 +48,30 @@ fn a_port_is_probed_only_if_it_is_open_and_has_an_alternative() {
 }
 
 #[test]
+fn only_the_first_ports_of_a_range_are_probed() {
+    let mut host = hosts::private();
+    declared(&mut host).settings.publish =
+        parse((1..=100).map(|port| json!({"port": port, "guestPort": port})).collect());
+    let services = host.plan().services;
+    assert_eq!((services.probed.len(), services.watched.len()), (32, 200));
+}
+
+#[test]
+fn an_outbound_flow_is_stale_only_without_its_masquerade() {
+    let translations = Translations::of(&hosts::private().plan());
+    for (source, to, is_stale) in [
+        ([10, 80, 0, 2], "198.51.100.1:123", true),
+        ([192, 168, 1, 1], "198.51.100.1:123", false),
+        ([10, 80, 0, 2], "10.80.0.1:67", false),
+        ([10, 80, 0, 2], "224.0.0.251:5353", false),
+    ] {
+        let target = to.parse().unwrap();
+        let flows = Flows { protocol: Protocol::Udp, destination: target, target, source: source.into() };
+        assert_eq!(translations.is_stale(flows, &[]), is_stale, "{flows:?}");
+    }
+}
+
+#[test]
 fn only_a_replica_that_leaves_in_order_keeps_its_udp_flows() {
     let mut host = hosts::private();
     let flows =

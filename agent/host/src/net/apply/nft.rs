@@ -24,11 +24,18 @@ impl Default for Nft {
 
 impl Nft {
     fn run(&mut self, arguments: &str, input: &str) -> io::Result<String> {
-        let result = run_within(&format!("nft {arguments}"), input, self.timeout);
-        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
-            self.timeout = (2 * self.timeout).min(HANG_TIMEOUT);
+        self.with_deadline(|timeout| run_within(&format!("nft {arguments}"), input, timeout))
+    }
+
+    /// Repeats a call once after a timeout, because a failed step makes the next ones refuse clients.
+    fn with_deadline<T>(&mut self, mut call: impl FnMut(Duration) -> io::Result<T>) -> io::Result<T> {
+        match call(self.timeout) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                self.timeout = (2 * self.timeout).min(HANG_TIMEOUT);
+                call(self.timeout)
+            }
+            result => result,
         }
-        result
     }
 }
 
@@ -148,6 +155,16 @@ pub fn objects(kind: &str, arguments: &str) -> io::Result<Vec<Value>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_call_that_times_out_is_repeated_once_with_a_longer_deadline() {
+        let mut nft = Nft::default();
+        let successes = [12, 70, 70].map(Duration::from_secs).map(|needed| {
+            let call = |timeout| if timeout < needed { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) };
+            nft.with_deadline(call).is_ok()
+        });
+        assert_eq!(successes, [true, false, true]);
+    }
 
     #[test]
     fn a_listing_has_the_objects_and_the_rules_of_its_ruleset() {

@@ -24,6 +24,8 @@ use crate::net::facts::links::Links;
 
 /// A service's counter has this prefix, because the name of a VM may be a keyword of nftables.
 pub(crate) const COUNTER_PREFIX: &str = "vm-";
+/// Per VM. All probes of a host share one round, which a range of silent ports would prolong by minutes.
+const MAX_PROBED_PORTS: usize = 16;
 
 /// The TCP ports of ready replicas that do not work from this host.
 #[derive(Default)]
@@ -90,6 +92,7 @@ impl ServicePlan {
         }
         let mut taken = None;
         let mut unresponsive = None;
+        let mut probed_ports = 0;
         for &port in service.settings.publish.iter().filter(|port| port.address.is_none_or(|ip| !facts.links.owns(ip)))
         {
             if port.address.is_none() && facts.listeners.contains(&(port.protocol, port.port.get())) {
@@ -104,7 +107,8 @@ impl ServicePlan {
                 targets.retain(|ip| skipped.iter().all(|target| target.ip() != ip));
                 let worst = skipped.first().or_else(|| all.iter().find(|target| silent.to_clients.contains(target)));
                 unresponsive = unresponsive.or(worst.copied().map(ServiceFault::Unresponsive));
-                if all.len() > 1 && is_open(directory, vm, guest_port) {
+                if all.len() > 1 && probed_ports < MAX_PROBED_PORTS && is_open(directory, vm, guest_port) {
+                    probed_ports += 1;
                     self.probed.extend(&all);
                 }
                 self.watched.extend(all);

@@ -47,8 +47,11 @@ impl Translations {
         }
     }
 
-    /// Returns whether `flows` lead to a current or an `earlier` frontend, and would not be translated like that now.
+    /// Returns whether `flows` lead outside or to a current or an `earlier` frontend, and would now be translated differently.
     pub fn is_stale(&self, flows: Flows, earlier: &[Frontend]) -> bool {
+        if self.leaks_private_source(flows) {
+            return true;
+        }
         let Flows { protocol, target, .. } = flows;
         let may_finish = protocol == Protocol::Udp && self.leaving.contains_key(target.ip());
         let mut same_port = self.frontends.iter().filter(|one| self.guest_port(one, flows) == Some(target.port()));
@@ -62,6 +65,15 @@ impl Translations {
         let source = IpAddr::V4(source);
         let subnet = self.private_subnets.iter().find(|subnet| subnet.contains(IpAddr::V4(*target.ip())));
         subnet.is_some_and(|subnet| !subnet.contains(source) || subnet.instances().contains(&source))
+    }
+
+    /// Likewise for the flows of a guest to the outside.
+    fn leaks_private_source(&self, Flows { source, target, .. }: Flows) -> bool {
+        let target = *target.ip();
+        let subnet = self.private_subnets.iter().find(|subnet| subnet.instances().contains(&IpAddr::V4(source)));
+        subnet.is_some_and(|subnet| !subnet.contains(IpAddr::V4(target)))
+            && !target.is_multicast()
+            && !target.is_broadcast()
     }
 
     /// Returns the port to which `frontend` translates the destination of the flows.
