@@ -169,7 +169,7 @@ let
 
   withWorkarounds = _: microvm: lib.mergeAttrsList (lib.catAttrs "workaround" (badVersions microvm));
 
-  # assertions.nix refuses a path that is not an address.
+  # A path that is not an address is refused by assertions.nix.
   withFullPciAddresses = _: microvm: {
     devices = map (
       device:

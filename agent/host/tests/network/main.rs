@@ -56,7 +56,7 @@ fn the_most_rules_that_a_vm_can_have_add_no_sets() {
         for policy in host.directory.firewalls.policies.values_mut() {
             policy.rules = parse(json!({"Inbound": vec![&rule; count]}));
         }
-        tables(&host).concat().matches("{ ").count()
+        tables(&host).concat().lines().filter(|line| line.contains("{ ") && line.contains(',')).count()
     });
     assert_ne!(few, 0);
     assert_eq!(few, many);
