@@ -283,7 +283,8 @@ fn an_everywhere_vm_has_one_instance_on_each_host_up_to_its_replicas() {
     fixture.converge();
     assert_eq!((fixture.nodes_of("agent"), spare(&fixture)), (vec![1, 0, 3, 0, 0], [1, 3, 4].into()));
     fixture.revive(2);
-    fixture.propose(register(2, NodeInfo { resources: <_>::default(), ..node_info() }));
+    let resources = crate::types::Resources { cpus: 1, ..<_>::default() };
+    fixture.propose(register(2, NodeInfo { resources, ..node_info() }));
     assert_eq!(spare(&fixture), [3, 4].into(), "a full host is waiting for an instance");
     fixture.propose(register(2, node_info()));
     (4..=6).for_each(|node| _ = fixture.join(node, crate::types::NodeRole::Worker));
