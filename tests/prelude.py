@@ -268,6 +268,13 @@ def add_changed_runner(host, runner, change="echo changed > share/microvm/note")
     ).strip()
 
 
+def add_migrating_runner(host, runner, statements):
+    """Returns a new release of a guest with a database, which runs this SQL when it boots, and powers off if that fails."""
+    host.succeed(f"printf %s {shlex.quote(statements)} > /run/migration.sql")
+    migration = host.succeed("nix-store --add /run/migration.sql").strip()
+    return add_changed_runner(host, runner, f"echo '#: migration {migration}' > bin/blixard-credentials")
+
+
 def add_stand_in_runner(host, name, hypervisor, run, shutdown=None):
     """Adds a runner made of the shell scripts `run` and `shutdown` to the host's store, and returns its path."""
     files = {"share/microvm/hypervisor": hypervisor, "share/microvm/vsock-cid": "3", "bin/microvm-run": f"#!/bin/sh\n{run}"}

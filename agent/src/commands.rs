@@ -22,6 +22,7 @@ pub mod status;
 pub mod task;
 pub mod token;
 pub mod top;
+pub mod trial;
 pub mod user;
 pub mod vm;
 pub mod vnc;

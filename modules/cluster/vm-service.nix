@@ -108,8 +108,8 @@ in
       defaultText = literalMD "the VM's {option}`failover`";
       description = ''
         Failover policy of the floating addresses. With "automatic", a host that loses its lease releases them, so a loss
-        of quorum interrupts them too. With "manual", or with fewer than three servers, they leave a lost host only after
-        {command}`blixard node confirm-dead`.
+        of quorum interrupts them too. With "manual", with fewer than three servers, or if they only follow one instance
+        with manual failover, they leave a lost host only after {command}`blixard node confirm-dead`.
       '';
     };
     network = mkOption {

@@ -60,6 +60,17 @@ let
       ++ arguments
     );
 
+  # A backup that was not tested, or has failed its test, is a problem in the status, and no failure of this unit.
+  bootTest =
+    description: target:
+    lib.recursiveUpdate (throughJobs description "verify" target [ "--boot" ]) {
+      serviceConfig.SuccessExitStatus = [
+        3
+        4
+      ];
+    };
+  testsBoot = backups.bootTestSchedule != null;
+
   toDirectory =
     lib.recursiveUpdate
       (scheduled "Backup of the volumes of Blixard VMs" [
@@ -101,6 +112,7 @@ in
   imports = [
     ./backup-exclusions.nix
     ./restic.nix
+    ./trials.nix
     ./volume-jobs.nix
   ];
 
@@ -148,6 +160,16 @@ in
         all backups in the directory, and the latest of each instance in the restic repository.
       '';
     };
+    bootTestSchedule = mkOption {
+      type = types.nullOr types.str;
+      default = null;
+      example = "Sat 05:00";
+      description = ''
+        When the latest backup of each instance in each target boots as an isolated test copy, as a
+        {manpage}`systemd.time(7)` calendar event, or null for never. A copy that does not become ready is reported as a
+        problem. It requires QEMU, a readiness check and free memory, and for restic the disk space of the volumes.
+      '';
+    };
     keep = mkOption {
       type = types.ints.positive;
       default = 7;
@@ -176,6 +198,12 @@ in
       blixard-backup-verify = mkIf hasDirectory (
         throughJobs "Verification of the backups of Blixard VMs" "verify" "directory" [ ]
       );
+      blixard-backup-boot = mkIf (hasDirectory && testsBoot) (
+        bootTest "Boot test of the backups of Blixard VMs" "directory"
+      );
+      blixard-backup-restic-boot = mkIf (hasRestic && testsBoot) (
+        bootTest "Boot test of the restic backups of Blixard VMs" "restic"
+      );
       blixard-backup-restic = mkIf hasRestic (
         throughJobs "Backup of the volumes of Blixard VMs with restic" "backup" "restic" [ ]
       );
@@ -196,6 +224,8 @@ in
       blixard-backup-verify = mkIf (hasDirectory && backups.verifySchedule != null) (
         calendarTimer backups.verifySchedule
       );
+      blixard-backup-boot = mkIf (hasDirectory && testsBoot) (calendarTimer backups.bootTestSchedule);
+      blixard-backup-restic-boot = mkIf (hasRestic && testsBoot) (calendarTimer backups.bootTestSchedule);
       blixard-backup-restic = mkIf (hasRestic && backups.restic.timerConfig != null) (
         timer backups.restic.timerConfig
       );

@@ -53,7 +53,7 @@ groups:
       - alert: BlixardBackupProblem
         expr: >-
           max by (job, code)
-          (last_over_time(blixard_cluster_problems_by_code{code=~"backup-(failed|damaged|missing|retention-failed)"}[150s])) > 0
+          (last_over_time(blixard_cluster_problems_by_code{code=~"backup-(failed|damaged|missing|retention-failed|test-failed)"}[150s])) > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -1,5 +1,5 @@
-"""Demo: three hosts, a VM with two replicas, a database on a replicated volume, a live migration, a power failure, and
-an update under load.
+"""Demo: three hosts, a VM with two replicas, a database on a replicated volume, a live migration, a power failure, an
+update that fails its rehearsal, and an update under load.
 
     demo.py [--keep]                  run the demo; --keep leaves the hosts running in the background
     demo.py --shell HOST [COMMAND…]   open a root shell on a running host
@@ -7,6 +7,7 @@ an update under load.
     demo.py --stop                    stop the demo
 """
 
+import json
 import os
 import signal
 import subprocess
@@ -29,7 +30,7 @@ CLAIM = "a_declared_vm_answers_http"
 REPLICAS = ["web-0", "web-1"]
 DATABASE = "shop-0"
 MIGRANT = "cache-0"
-ORDERS = ["apples", "pears", "plums"]
+ORDERS = ["apples", "pears", "apples"]
 OWN = "web-2"  # a guest whose runner is on the hosts, and that the manifest doesn't declare
 KEPT = "all hosts keep running"  # in the first line of LOOK_AROUND
 LOOK_AROUND = f"""done; {KEPT} except {{lost}}, which is powered off. To explore:
@@ -104,6 +105,7 @@ def show(rig: Rig) -> None:
     rows = prelude.sql(kept, DATABASE, "SELECT item FROM orders").split()
     say(f"{DATABASE} runs on {kept.name}; SELECT item FROM orders: {', '.join(rows)}")
     assert rows == ORDERS, "a failover must not lose committed rows"
+    rehearse(kept, wanted)
     update(rig, [machine for machine in rig.machines if machine is not lost], wanted)
 
 
@@ -130,7 +132,8 @@ def add_database(rig: Rig, wanted: dict[str, Any]) -> None:
     say("adding VM shop: SQLite on an ext4 volume, with volumes.replicas = 2")
     # The lost host stays the standby, which leaves capacity for the user's own VM.
     volumes = {"replicas": 2, "standbyTimeoutSeconds": 65535}
-    own = {"runners": [rig.runners[DATABASE]], "memoryMiB": 128, "diskMiB": 32, "volumes": volumes}
+    own = {"runners": [rig.runners[DATABASE]], "memoryMiB": 128, "diskMiB": 32, "volumes": volumes,
+           "ready": f"http://{prelude.address(DATABASE)}/cgi-bin/sql", "probationSeconds": 0}
     wanted["vms"]["shop"] = wanted["vms"]["web"] | own
     prelude.apply(rig.machines[0], wanted)
 
@@ -142,6 +145,21 @@ def publish(rig: Rig, wanted: dict[str, Any]) -> None:
     prelude.apply(rig.machines[0], wanted)
     prelude.wait_for("the service", lambda: prelude.status(rig.machines[0]),
                      lambda seen: seen["healthy"] and not seen["updates"] and seen["services"][0]["ready"] == REPLICAS)
+
+
+def rehearse(host: Machine, wanted: dict[str, Any]) -> None:
+    """Rehearses two releases of the database, of which one fails on the rows that it has."""
+    shop = wanted["vms"]["shop"]
+    for index, expected_status in [("UNIQUE INDEX", 4), ("INDEX", 0)]:
+        migration = f"CREATE {index} by_item ON orders (item)"
+        say(f"rehearsing a release of shop that runs `{migration}`, on an isolated copy of its data")
+        release = shop | {"runners": [prelude.add_migrating_runner(host, shop["runners"][0], migration)]}
+        manifest = json.dumps(wanted | {"vms": wanted["vms"] | {"shop": release}})
+        host.succeed(f"cat > /run/next.json <<'END'\n{manifest}\nEND")
+        status, output = host.execute("blixard plan --rehearse /run/next.json 2>&1", timeout=prelude.MAX_WAIT)
+        print(f"\n{host.name}# blixard plan --rehearse next.json\n{output.rstrip()}\n", flush=True)
+        assert status == expected_status, "only the release that fails on the data must fail its rehearsal"
+    assert prelude.sql(host, DATABASE, "SELECT name FROM sqlite_master") == "orders", "a rehearsal must change nothing"
 
 
 def update(rig: Rig, hosts: list[Machine], wanted: dict[str, Any]) -> None:

@@ -18,7 +18,7 @@ from cache import digest, obtain, tell
 SUITE = "trixie"
 PACKAGES = """
     systemd systemd-sysv dbus iproute2 iputils-ping curl netcat-openbsd procps util-linux ca-certificates
-    nix-bin socat busybox-static openssh-client dropbear-bin sqlite3 e2fsprogs
+    nix-bin socat busybox-static openssh-client dropbear-bin openssh-sftp-server sqlite3 e2fsprogs
     fdisk qemu-utils xz-utils avahi-daemon libnss-mdns nftables rclone
     qemu-system-x86 ovmf virtiofsd restic dnsmasq-base wireguard-tools wireguard-go systemd-resolved iperf3
     conntrack haproxy wrk
@@ -207,6 +207,7 @@ def _collect_parts(root: Path, parts: Path) -> None:
     shutil.rmtree(root / "opt/oldest")
     _bundle(root, "/usr/bin/socat", parts / "socat")
     _bundle(root, "/usr/sbin/dropbear", parts / "dropbear")
+    _bundle(root, "/usr/lib/openssh/sftp-server", parts / "sftp")
     _bundle(root, "/usr/bin/sqlite3", parts / "sqlite")
     _bundle(root, "/sbin/mke2fs", parts / "mke2fs")
 

@@ -4,6 +4,7 @@
 //!   volume-jobs/ID.job      the request, the progress and the outcome
 //!   volume-jobs/ID.lock     locked by the process that runs the job, which alone writes the record
 //!   volume-jobs/ID.cancel   asks that process to stop
+//!   volume-jobs/ID.renewed  when the command of a test copy was last heard from
 //! ```
 //!
 //! A job that is running according to its record, but is not locked, was killed. The agent then starts its unit again,
@@ -28,12 +29,25 @@ use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::{ErrorText, boot_time, wall_clock};
 use prost::Message as _;
+use serde::{Deserialize, Serialize};
 
 /// A host remembers this many finished jobs, and up to `MAX_FINISHED` that are younger than `MIN_RETENTION`, because
 /// their client may still be waiting for another host.
 const MIN_FINISHED: usize = 100;
 const MAX_FINISHED: usize = 2000;
 const MIN_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// How long a test copy outlives its command. This covers a restart of the agent.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Why a job must stop.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StopRequest {
+    Cancel,
+    /// The user has finished with a test copy, so its job succeeds.
+    Done,
+    /// The job fails with this error.
+    Abort(String),
+}
 
 /// The id of a job: 8 to 32 hexadecimal digits. The client chooses it, so that a repeated request starts no second job.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -83,6 +97,14 @@ pub struct JobRecord {
     /// Whether the job's end has yet to be recorded in the cluster's events.
     #[prost(bool, tag = "6")]
     pub needs_event: bool,
+    #[prost(message, optional, tag = "7")]
+    pub trial: Option<proto::TrialSpec>,
+    /// It is not part of `job`, because only an admin may read a guest's logs.
+    #[prost(message, optional, tag = "8")]
+    pub trial_status: Option<proto::TrialStatus>,
+    /// Whether a test copy may have left a snapshot in the hypervisor of its original.
+    #[prost(bool, tag = "9")]
+    pub has_viewed_original: bool,
 }
 
 impl JobRecord {
@@ -123,7 +145,7 @@ impl ObservedJob {
 }
 
 #[derive(Clone, Debug)]
-pub struct JobDir(PathBuf);
+pub struct JobDir(RunDir);
 
 /// The right to write a job's record, until it is dropped or the process exits.
 #[derive(Debug)]
@@ -134,15 +156,19 @@ pub struct JobLock {
 
 impl JobDir {
     pub fn new(run_dir: &RunDir) -> Self {
-        Self(run_dir.volume_jobs())
+        Self(run_dir.clone())
+    }
+
+    pub const fn run_dir(&self) -> &RunDir {
+        &self.0
     }
 
     fn create(&self) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.0.volume_jobs())
     }
 
     fn path(&self, id: &JobId, extension: &str) -> PathBuf {
-        self.0.join(&id.0).with_extension(extension)
+        self.0.volume_jobs().join(&id.0).with_extension(extension)
     }
 
     fn open_lock(&self, id: &JobId) -> Result<File, FileError> {
@@ -181,7 +207,7 @@ impl JobDir {
 
     /// Returns all jobs, oldest first.
     pub fn all(&self) -> Vec<ObservedJob> {
-        let names = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let names = fs::read_dir(self.0.volume_jobs()).into_iter().flatten().flatten();
         let ids = names.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".job")?.parse().ok());
         let mut jobs: Vec<_> = ids.filter_map(|id| self.observe(id)).collect();
         jobs.sort_by_key(|job| job.record.created_ns);
@@ -198,16 +224,32 @@ impl JobDir {
         Some(ObservedJob { record: self.read(&id)?, has_process: lock.is_none(), id })
     }
 
-    /// Asks a job to stop.
+    /// Asks a job to stop, unless it has been asked already.
     ///
     /// # Errors
     /// The request cannot be written.
-    pub fn cancel(&self, id: &JobId) -> Result<(), FileError> {
-        run_dir::write_bytes(&self.path(id, "cancel"), &[])
+    pub fn stop(&self, id: &JobId, request: &StopRequest) -> Result<(), FileError> {
+        if self.stop_request(id).is_some() { Ok(()) } else { run_dir::write(&self.path(id, "cancel"), request) }
     }
 
-    pub fn is_cancelled(&self, id: &JobId) -> bool {
-        self.path(id, "cancel").exists()
+    pub fn stop_request(&self, id: &JobId) -> Option<StopRequest> {
+        // Release 0.3.0 writes an empty file.
+        Some(serde_json::from_slice(&fs::read(self.path(id, "cancel")).ok()?).unwrap_or(StopRequest::Cancel))
+    }
+
+    /// Records that the command of a test copy is still running.
+    ///
+    /// # Errors
+    /// That cannot be written.
+    pub fn renew(&self, id: &JobId) -> Result<(), FileError> {
+        self.create().map_err(|source| FileError::Write { path: self.0.volume_jobs(), source })?;
+        run_dir::write(&self.path(id, "renewed"), &boot_time::now().0)
+    }
+
+    /// Returns whether the command of a test copy has stopped renewing it.
+    pub fn is_abandoned(&self, id: &JobId, now: BootTime) -> bool {
+        let renewed_ns = run_dir::read(&self.path(id, "renewed")).ok().flatten().unwrap_or_default();
+        Duration::from_nanos(now.0.saturating_sub(renewed_ns)) > RENEWAL_TIMEOUT
     }
 
     /// Deletes the oldest finished jobs among `jobs`, which are sorted oldest first.
@@ -221,7 +263,9 @@ impl JobDir {
         };
         let finished = jobs.iter().rev().filter(|job| job.record.job.is_finished());
         finished.enumerate().filter(is_expired).try_for_each(|(_, job)| {
-            ["cancel", "lock", "job"].iter().try_for_each(|extension| run_dir::remove(&self.path(&job.id, extension)))
+            ["cancel", "renewed", "lock", "job"]
+                .iter()
+                .try_for_each(|extension| run_dir::remove(&self.path(&job.id, extension)))
         })
     }
 }
@@ -253,6 +297,32 @@ mod tests {
             text.parse::<JobId>().unwrap_err();
         }
         JobId::random().as_str().parse::<JobId>().unwrap();
+    }
+
+    #[test]
+    fn the_first_reason_to_stop_counts_and_an_empty_one_cancels() {
+        let dir = tempfile::tempdir().unwrap();
+        let jobs = JobDir::new(&RunDir::new(dir.path()));
+        let (id, _lock) = add(&jobs, JobState::Running);
+        assert_eq!(jobs.stop_request(&id), None);
+        let evicted = StopRequest::Abort("no memory".to_owned());
+        for request in [&evicted, &StopRequest::Done] {
+            jobs.stop(&id, request).unwrap();
+        }
+        assert_eq!(jobs.stop_request(&id), Some(evicted));
+        fs::write(jobs.path(&id, "cancel"), "").unwrap();
+        assert_eq!(jobs.stop_request(&id), Some(StopRequest::Cancel));
+    }
+
+    #[test]
+    fn a_copy_is_abandoned_some_time_after_its_last_renewal() {
+        let dir = tempfile::tempdir().unwrap();
+        let jobs = JobDir::new(&RunDir::new(dir.path()));
+        let id = JobId::random();
+        let before = boot_time::now();
+        jobs.renew(&id).unwrap();
+        let after = |start: BootTime, seconds: u64| jobs.is_abandoned(&id, BootTime(start.0 + seconds * 1_000_000_000));
+        assert!(!after(before, 19) && after(boot_time::now(), 21));
     }
 
     #[test]

@@ -9,7 +9,8 @@ use blixard_cluster::server::Handle;
 use blixard_core::types::{InstanceId, NodeName};
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::run_dir::{FileError, RunDir};
-use blixard_host::systemd::{Units, UnitsError};
+use blixard_host::systemd::Units;
+use blixard_host::trial::TrialName;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::progress::Cancelled;
@@ -23,7 +24,7 @@ use crate::api::Service;
 use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::config::{Backups, Config};
 use crate::disk_task::DiskTask;
-use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};
+use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob, StopRequest};
 
 mod backups;
 mod context;
@@ -37,10 +38,12 @@ mod queued_backups;
 mod runs;
 mod set_aside;
 mod thaw;
+mod trials;
 
 use context::Context;
 use disks::DiskFaults;
 use guests::Guests;
+use trials::Budget;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval while a job is running, and at which the relay's statuses are read.
@@ -105,7 +108,8 @@ pub async fn run<U: Units>(
         report.problems.splice(..0, disk_problems);
         report.problems.extend(guests.problems(&run_dir, config.name().as_str()));
         let departed = handle.read(|state, _| queued_backups::departed(state, handle.node(), &observed));
-        supervisor.step(&observed, &departed.unwrap_or_default(), &mut starting);
+        let Ok(spare_mib) = handle.read(|state, _| trials::spare_mib(state, handle.node())) else { return };
+        supervisor.step(&observed, &departed.unwrap_or_default(), spare_mib, &mut starting);
         job_events.step(&handle, &observed);
         output.send_replace(report.clone());
         let is_busy = observed.iter().any(|job| !job.record.job.is_finished());
@@ -135,6 +139,11 @@ fn adopt_leftovers(jobs: &JobDir, volumes: &VolumeDir, host: &NodeName) -> Resul
     {
         let id = JobId::random();
         let spec = proto::VolumeJobSpec::new(operation, &instance);
+        jobs.lock(&id)?.write(&JobRecord::new(host.as_str(), &id, spec, JobState::Running))?;
+    }
+    for TrialName { instance, job } in TrialName::all_in(volumes) {
+        let Some(id) = job.parse().ok().filter(|id| jobs.read(id).is_none()) else { continue };
+        let spec = proto::VolumeJobSpec::new(VolumeOperation::Try, &instance);
         jobs.lock(&id)?.write(&JobRecord::new(host.as_str(), &id, spec, JobState::Running))?;
     }
     Ok(())
@@ -185,7 +194,10 @@ fn booted_runners(run_dir: &RunDir, instances: &[InstanceId]) -> Vec<proto::Boot
 /// for a lock. All other jobs start at once, because someone is waiting for them.
 fn lane(job: &ObservedJob) -> Option<(VolumeOperation, &str)> {
     let spec = job.record.job.spec.as_ref().filter(|spec| !spec.target.is_empty())?;
-    let operation = spec.operation().filter(|kind| *kind != VolumeOperation::Restore && !kind.is_listing())?;
+    let operation = spec.operation()?;
+    if operation == VolumeOperation::Restore || operation.is_listing() || operation.is_interactive() {
+        return None;
+    }
     Some((operation, &spec.target))
 }
 
@@ -198,29 +210,43 @@ struct Supervisor<U> {
 }
 
 impl<U: Units> Supervisor<U> {
-    /// The `departed` jobs do not wait for their turn.
+    /// The `departed` jobs do not wait for their turn. Test copies must fit into `spare_mib`.
     fn step(
         &mut self,
         observed: &[ObservedJob],
         departed: &BTreeSet<JobId>,
-        starting: &mut JoinSet<(JobId, Result<(), UnitsError>)>,
+        spare_mib: u64,
+        starting: &mut JoinSet<(JobId, Result<(), ErrorText>)>,
     ) {
         if let Err(error) = self.jobs.expire(observed, boot_time::now()) {
             tracing::warn!(error = error_chain(&error), "cannot remove the record of an old volume job");
         }
         let unfinished: Vec<_> = observed.iter().filter(|job| !job.record.job.is_finished()).collect();
         self.starts.retain(|id, _| unfinished.iter().any(|job| job.id == *id));
+        let (mut budget, evicted) = Budget::charge(spare_mib, &unfinished, |id| self.starting.contains(id));
+        for id in evicted {
+            let request = StopRequest::Abort("the copy was ended, because an instance needs its memory".to_owned());
+            if let Err(error) = self.jobs.stop(id, &request) {
+                tracing::warn!(error = error_chain(&error), "cannot end a test copy");
+            }
+        }
         let is_queued = |job: &ObservedJob| job.record.job.state() == Some(JobState::Queued);
         for job @ ObservedJob { id, record, .. } in unfinished.iter().filter(|job| !job.has_process) {
             if self.starting.contains(id) {
                 continue;
             }
-            if is_queued(job) && self.jobs.is_cancelled(id) {
+            if is_queued(job) && self.jobs.stop_request(id).is_some() {
                 self.give_up(id, JobState::Cancelled, ErrorText::of(&Cancelled));
                 continue;
             }
             let first_in_lane = unfinished.iter().find(|other| lane(other).is_some() && lane(other) == lane(job));
             if is_queued(job) && !departed.contains(id) && first_in_lane.is_some_and(|first| first.id != *id) {
+                continue;
+            }
+            if is_queued(job)
+                && let Err(refusal) = budget.take(record)
+            {
+                self.give_up(id, JobState::Failed, ErrorText::parse(&refusal));
                 continue;
             }
             let starts = self.starts.entry(id.clone()).or_default();
@@ -232,20 +258,26 @@ impl<U: Units> Supervisor<U> {
             // A cleanup must not depend on a target, which may be the reason for it.
             let spec = record.job.spec.as_ref().filter(|_| is_queued(job));
             let target = spec.and_then(|spec| TargetKind::from_name(&spec.target));
+            let runners = if is_queued(job) { trials::runners(record) } else { Vec::new() };
             let id = id.clone();
             let units = Arc::clone(&self.units);
             self.starting.insert(id.clone());
             starting.spawn(async move {
+                for runner in &runners {
+                    if let Err(error) = units.prefetch(runner).await {
+                        return (id, Err(ErrorText::of(&error)));
+                    }
+                }
                 let started = units.start_volume_job(id.as_str(), target).await;
-                (id, started)
+                (id, started.map_err(|error| ErrorText::of(&error)))
             });
         }
     }
 
-    fn record_start(&mut self, id: &JobId, started: Result<(), UnitsError>) {
+    fn record_start(&mut self, id: &JobId, started: Result<(), ErrorText>) {
         self.starting.remove(id);
         if let Err(error) = started {
-            self.give_up(id, JobState::Failed, ErrorText::of(&error));
+            self.give_up(id, JobState::Failed, error);
         }
     }
 

@@ -40,7 +40,7 @@ const BROKEN: i32 = 78;
 
 /// Why a check failed.
 #[derive(Debug, thiserror::Error)]
-enum CheckError {
+pub(crate) enum CheckError {
     #[error("{0} is unreachable: {1}")]
     Unreachable(HealthCheck, #[source] io::Error),
     #[error("{0} returned an invalid HTTP response: {1}")]
@@ -72,7 +72,8 @@ impl CheckError {
         }
     }
 
-    const fn is_broken(&self) -> bool {
+    /// Returns whether the guest has finished booting, and will not become ready by itself.
+    pub const fn is_broken(&self) -> bool {
         matches!(self, Self::Broken(_) | Self::Forbidden(..))
     }
 
@@ -224,7 +225,11 @@ async fn watch_readiness(
     }
 }
 
-async fn run_check(check: &HealthCheck, find: &impl Fn() -> GuestAccess, timeout: Duration) -> Result<(), CheckError> {
+pub(crate) async fn run_check(
+    check: &HealthCheck,
+    find: &impl Fn() -> GuestAccess,
+    timeout: Duration,
+) -> Result<(), CheckError> {
     let began = Instant::now();
     let port = match &check.method {
         CheckMethod::Tcp(port) | CheckMethod::Http(port, _) => *port,

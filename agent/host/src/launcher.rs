@@ -36,6 +36,7 @@ pub(crate) mod stop;
 mod task;
 mod workdir;
 
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -67,7 +68,7 @@ use crate::runner::Runner;
 use crate::runner::script::boot_files::BootFiles;
 use crate::runner::script::qemu::StartMode;
 use crate::volumes::{VolumeDir, label, resize};
-use crate::{account, guest_monitor, process, shell};
+use crate::{account, guest_monitor, process, shell, trial};
 
 /// Arguments of the launcher (`blixard gate`), which only systemd units run.
 #[derive(Debug, clap::Args)]
@@ -147,6 +148,18 @@ pub enum LauncherCommand {
     CleanTask { name: String },
     /// Write the output of one task to its recording
     TaskOutput,
+    /// Run the test copy of a volume job
+    Trial {
+        /// Path of dnsmasq
+        #[arg(long, value_name = "PROGRAM")]
+        dnsmasq: PathBuf,
+        name: trial::TrialName,
+    },
+    /// Execute the QEMU command of a test copy without its connections to the host (runs as the VM user)
+    Isolate {
+        #[arg(last = true, required = true)]
+        command: Vec<OsString>,
+    },
 }
 
 impl LauncherCommand {
@@ -160,6 +173,7 @@ impl LauncherCommand {
             Self::Access => "access check",
             Self::Directories { .. } => "shares",
             Self::TaskOutput => "task output",
+            Self::Trial { .. } => "test copy",
             _ => "launcher",
         }
     }
@@ -228,6 +242,10 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
         LauncherCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
         LauncherCommand::TaskOutput => crate::task_output::service::run().map_err(LauncherError::TaskOutput),
+        LauncherCommand::Trial { dnsmasq, name } => {
+            trial::sandbox::run(&run_dir, name, dnsmasq).map_err(LauncherError::Trial)
+        }
+        LauncherCommand::Isolate { command } => return trial::isolation::execute(command),
         LauncherCommand::Access => access::serve().map_err(LauncherError::Access),
         LauncherCommand::Directories { runner } => {
             directory_shares::serve(&Runner::new(runner)).map_err(LauncherError::Directories)

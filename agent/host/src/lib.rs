@@ -24,4 +24,5 @@ pub mod shared_storage;
 pub mod shell;
 pub mod systemd;
 pub mod task_output;
+pub mod trial;
 pub mod volumes;

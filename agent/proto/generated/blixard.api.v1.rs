@@ -1048,6 +1048,9 @@ pub struct StartVolumeJobRequest {
     pub id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub spec: ::core::option::Option<VolumeJobSpec>,
+    /// For an operation that boots a test copy.
+    #[prost(message, optional, tag = "4")]
+    pub trial: ::core::option::Option<TrialSpec>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1057,7 +1060,8 @@ pub struct VolumeJobSpec {
     pub instance: ::prost::alloc::string::String,
     /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update,
     /// verify-standby, delete-copy, restore-copy, reseed, forget, initialize, prune, record-damage, plan-restore,
-    /// plan-restore-copy, plan-rollback, plan-reseed or plan-undo-update (a plan only lists what its operation would use).
+    /// plan-restore-copy, plan-rollback, plan-reseed, plan-undo-update (a plan only lists what its operation would use),
+    /// try, try-snapshot, try-backup, rehearse or boot-backup (these boot a test copy).
     #[prost(string, tag = "2")]
     pub operation: ::prost::alloc::string::String,
     /// The host's configured target: directory or restic. Empty selects the first of these that the host has. In a job,
@@ -1134,7 +1138,7 @@ pub struct VolumeJob {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeJobProgress {
-    /// preparing, copying, verifying, pruning, waiting, restarting or starting.
+    /// preparing, copying, verifying, pruning, waiting, restarting, starting or running.
     #[prost(string, tag = "1")]
     pub step: ::prost::alloc::string::String,
     /// The bytes of this step, including holes. The total is 0 if it is unknown.
@@ -1184,6 +1188,19 @@ pub struct VolumeBackup {
     /// Whether this is a snapshot on a host that cannot be reached. Only its name, host and time are known.
     #[prost(bool, tag = "11")]
     pub unreachable: bool,
+    /// Absent unless the last boot test of the instance in this target has used this backup.
+    #[prost(message, optional, tag = "12")]
+    pub boot_test: ::core::option::Option<BootTest>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BootTest {
+    /// Unix time in milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub at: u64,
+    /// Why the copy did not become ready. Empty if the test has passed.
+    #[prost(string, tag = "2")]
+    pub failure: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2075,6 +2092,120 @@ pub struct AttachRequest {
 pub struct AttachReply {
     #[prost(bytes = "vec", tag = "1")]
     pub data: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanTrialsRequest {
+    /// Such as db-0. Ignored if `manifest` is given.
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// A manifest in JSON. The reply has a plan for each instance whose runner or readiness check it changes. Of a VM
+    /// without volumes, that is only one replica.
+    #[prost(bytes = "vec", tag = "2")]
+    pub manifest: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlanTrialsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub plans: ::prost::alloc::vec::Vec<TrialPlan>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrialPlan {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// The host of the instance or of its volumes. Empty if it has neither.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub spec: ::core::option::Option<TrialSpec>,
+}
+/// The parameters of a job that boots a test copy: a trial. They come from PlanTrials.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrialSpec {
+    #[prost(message, optional, tag = "1")]
+    pub system: ::core::option::Option<TrialSystem>,
+    /// The instance's current system. If the copy of a rehearse or boot-backup job fails, this boots with the present data.
+    #[prost(message, optional, tag = "2")]
+    pub control: ::core::option::Option<TrialSystem>,
+    /// Whether the instance has volumes, which a copy of its present data must not lack.
+    #[prost(bool, tag = "3")]
+    pub has_volumes: bool,
+    /// For try, try-snapshot and try-backup: how long the copy may run. At most a day; 0 selects an hour.
+    #[prost(uint64, tag = "4")]
+    pub timeout_seconds: u64,
+    /// Further IP addresses at which the guest may be found.
+    #[prost(string, repeated, tag = "5")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrialSystem {
+    #[prost(string, tag = "1")]
+    pub runner: ::prost::alloc::string::String,
+    /// The instance's checks, limits and addresses, in an internal format.
+    #[prost(bytes = "vec", tag = "2")]
+    pub unit: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub memory_mib: u64,
+    /// How long the copy of a rehearse or boot-backup job must stay ready.
+    #[prost(uint64, tag = "4")]
+    pub settle_seconds: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewTrialRequest {
+    /// The name of the host that runs the job, and the job's id.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// Ends the copy instead.
+    #[prost(bool, tag = "3")]
+    pub end: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RenewTrialReply {
+    #[prost(message, optional, tag = "1")]
+    pub job: ::core::option::Option<VolumeJob>,
+    #[prost(message, optional, tag = "2")]
+    pub status: ::core::option::Option<TrialStatus>,
+    /// PEM. Empty if the guest takes no login key.
+    #[prost(string, tag = "3")]
+    pub private_key: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrialStatus {
+    /// Whether AttachTrial can connect.
+    #[prost(bool, tag = "1")]
+    pub is_running: bool,
+    /// starting, ready, unready or unchecked (the VM has no readiness check).
+    #[prost(string, tag = "2")]
+    pub readiness: ::prost::alloc::string::String,
+    /// Why the copy is not ready.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// The failed units of the guest with their last log lines, or else the end of its console output.
+    #[prost(string, repeated, tag = "4")]
+    pub log: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the guest has an interface through which its ports can be reached.
+    #[prost(bool, tag = "5")]
+    pub has_network: bool,
+    /// Whether port 22 has accepted a connection.
+    #[prost(bool, tag = "6")]
+    pub has_ssh: bool,
+    /// Whether a rehearse or boot-backup job has failed because of what it tests. Any other failure proves nothing.
+    #[prost(bool, tag = "7")]
+    pub has_failed_test: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttachTrialRequest {
+    /// The name of the host that runs the job, and the job's id. Only in the first message.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// As in AttachRequest.
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint32, tag = "4")]
+    pub port: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddUserRequest {
@@ -3878,6 +4009,83 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "AttachDisplay"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Returns what test copies would boot: that of one instance, or those that rehearse a manifest.
+        pub async fn plan_trials(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanTrialsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PlanTrialsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/PlanTrials",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "PlanTrials"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the state of a test copy, and keeps it alive. One that is not renewed for 20 s ends, except a boot-backup job.
+        pub async fn renew_trial(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewTrialRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewTrialReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/RenewTrial",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "RenewTrial"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like Attach, for a test copy.
+        pub async fn attach_trial(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = super::AttachTrialRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AttachReply>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/AttachTrial",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "AttachTrial"));
+            self.inner.streaming(req, path, codec).await
+        }
         pub async fn add_user(
             &mut self,
             request: impl tonic::IntoRequest<super::AddUserRequest>,
@@ -4813,6 +5021,30 @@ pub mod api_server {
             request: tonic::Request<tonic::Streaming<super::AttachRequest>>,
         ) -> std::result::Result<
             tonic::Response<Self::AttachDisplayStream>,
+            tonic::Status,
+        >;
+        /// Returns what test copies would boot: that of one instance, or those that rehearse a manifest.
+        async fn plan_trials(
+            &self,
+            request: tonic::Request<super::PlanTrialsRequest>,
+        ) -> std::result::Result<tonic::Response<super::PlanTrialsReply>, tonic::Status>;
+        /// Returns the state of a test copy, and keeps it alive. One that is not renewed for 20 s ends, except a boot-backup job.
+        async fn renew_trial(
+            &self,
+            request: tonic::Request<super::RenewTrialRequest>,
+        ) -> std::result::Result<tonic::Response<super::RenewTrialReply>, tonic::Status>;
+        /// Server streaming response type for the AttachTrial method.
+        type AttachTrialStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::AttachReply, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Like Attach, for a test copy.
+        async fn attach_trial(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::AttachTrialRequest>>,
+        ) -> std::result::Result<
+            tonic::Response<Self::AttachTrialStream>,
             tonic::Status,
         >;
         async fn add_user(
@@ -7023,6 +7255,140 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AttachDisplaySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/PlanTrials" => {
+                    #[allow(non_camel_case_types)]
+                    struct PlanTrialsSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::PlanTrialsRequest>
+                    for PlanTrialsSvc<T> {
+                        type Response = super::PlanTrialsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PlanTrialsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::plan_trials(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PlanTrialsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/RenewTrial" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewTrialSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::RenewTrialRequest>
+                    for RenewTrialSvc<T> {
+                        type Response = super::RenewTrialReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewTrialRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::renew_trial(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewTrialSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/AttachTrial" => {
+                    #[allow(non_camel_case_types)]
+                    struct AttachTrialSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::StreamingService<super::AttachTrialRequest>
+                    for AttachTrialSvc<T> {
+                        type Response = super::AttachReply;
+                        type ResponseStream = T::AttachTrialStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::AttachTrialRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::attach_trial(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AttachTrialSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -48,6 +48,9 @@ pub enum Rpc {
     LoginKey,
     Attach,
     AttachDisplay,
+    PlanTrials,
+    RenewTrial,
+    AttachTrial,
     AddUser,
     ListUsers,
     RemoveUser,
@@ -123,6 +126,9 @@ impl Rpc {
         Self::LoginKey,
         Self::Attach,
         Self::AttachDisplay,
+        Self::PlanTrials,
+        Self::RenewTrial,
+        Self::AttachTrial,
         Self::AddUser,
         Self::ListUsers,
         Self::RemoveUser,
@@ -198,6 +204,9 @@ impl Rpc {
             Self::LoginKey => "LoginKey",
             Self::Attach => "Attach",
             Self::AttachDisplay => "AttachDisplay",
+            Self::PlanTrials => "PlanTrials",
+            Self::RenewTrial => "RenewTrial",
+            Self::AttachTrial => "AttachTrial",
             Self::AddUser => "AddUser",
             Self::ListUsers => "ListUsers",
             Self::RemoveUser => "RemoveUser",
@@ -228,6 +237,6 @@ impl Rpc {
 
     /// Returns whether the client sends a stream of requests.
     pub const fn streams_requests(self) -> bool {
-        matches!(self, Self::Attach | Self::AttachDisplay)
+        matches!(self, Self::Attach | Self::AttachDisplay | Self::AttachTrial)
     }
 }

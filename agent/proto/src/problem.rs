@@ -140,6 +140,8 @@ problem_codes! {
     BackupDamaged = "backup-damaged", Error;
     BackupMissing = "backup-missing", Error;
     BackupRetentionFailed = "backup-retention-failed", Notice;
+    BackupTestFailed = "backup-test-failed", Error;
+    BackupUntested = "backup-untested", Notice;
     VolumeUnused = "volume-unused", Error;
     VolumeTooSmall = "volume-too-small", Error;
     VolumeUnreserved = "volume-unreserved", Error;

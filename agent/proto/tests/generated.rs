@@ -5,11 +5,12 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 39] = [
+const SHOWN: [&str; 40] = [
     "AddressOutage",
     "Amount",
     "Attachment",
     "BackupVolume",
+    "BootTest",
     "Cluster",
     "CopyProgress",
     "Event",

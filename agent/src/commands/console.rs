@@ -37,6 +37,14 @@ pub struct ConsoleArgs {
     socket: Socket,
 }
 
+/// The guest at the other end of a stream.
+#[derive(Clone, Copy)]
+pub enum Guest<'a> {
+    Instance(&'a str),
+    /// The test copy of this job.
+    Copy(&'a proto::VolumeJobRef),
+}
+
 /// Why a console session ended.
 enum SessionEnd {
     /// The user detached.
@@ -59,12 +67,20 @@ pub async fn console(args: &ConsoleArgs) -> CliResult {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Runs until the user detaches, or the copy ends.
+pub async fn console_of_copy(client: &mut Client, job: &proto::VolumeJobRef) -> CliResult {
+    match attach(client, Guest::Copy(job), &mut read_keys(), &mut Terminal::default()).await? {
+        SessionEnd::Detached | SessionEnd::Closed => Ok(ExitCode::SUCCESS),
+        SessionEnd::Refused(status) => Err(CliError::Rpc(status)),
+    }
+}
+
 /// Attaches to the instance, and on a terminal again after each restart.
 async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Terminal) -> CliResult {
     let mut keys = read_keys();
     let mut last_notice = String::new();
     loop {
-        let notice = match attach(client, instance, &mut keys, terminal).await? {
+        let notice = match attach(client, Guest::Instance(instance), &mut keys, terminal).await? {
             SessionEnd::Detached => return Ok(ExitCode::SUCCESS),
             SessionEnd::Closed if terminal.saved.is_none() => {
                 terminal.print(&format!("the console of {instance} was closed"));
@@ -90,15 +106,15 @@ async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Termi
 /// Connects the terminal to the instance until either side closes.
 async fn attach(
     client: &mut Client,
-    instance: &str,
+    guest: Guest<'_>,
     keys: &mut mpsc::Receiver<Vec<u8>>,
     terminal: &mut Terminal,
 ) -> Result<SessionEnd, CliError> {
-    let (input, mut output) = match open(client, instance, 0).await {
+    let (input, mut output) = match open(client, guest, 0).await {
         Ok(opened) => opened,
         Err(status) => return Ok(SessionEnd::Refused(status)),
     };
-    terminal.open(instance);
+    terminal.open(guest);
     let mut input = Some(input);
     loop {
         tokio::select! {
@@ -114,7 +130,6 @@ async fn attach(
             data = keys.recv(), if input.is_some() => match data {
                 Some(data) if data.contains(&DETACH_KEY) => return Ok(SessionEnd::Detached),
                 Some(data) => {
-                    let data = proto::AttachRequest { data, ..proto::AttachRequest::default() };
                     // If the send fails, the output stream has also ended.
                     let _ = input.as_ref().expect("checked by the branch condition").send(data).await;
                 }
@@ -128,13 +143,25 @@ async fn attach(
 /// Opens a stream to a guest's `port`, or to its console if `port` is 0. Returns the input and the output half.
 pub async fn open(
     client: &mut Client,
-    instance: &str,
+    guest: Guest<'_>,
     port: u16,
-) -> Result<(mpsc::Sender<proto::AttachRequest>, Streaming<proto::AttachReply>), Status> {
-    let (input, request) = mpsc::channel(16);
-    let first = proto::AttachRequest { instance: instance.to_owned(), data: Vec::new(), port: port.into() };
-    let request = tokio_stream::once(first).chain(ReceiverStream::new(request));
-    Ok((input, client.attach(request).await?.into_inner()))
+) -> Result<(mpsc::Sender<Vec<u8>>, Streaming<proto::AttachReply>), Status> {
+    let (input, rest) = mpsc::channel(16);
+    let rest = ReceiverStream::new(rest);
+    let port = port.into();
+    let output = match guest {
+        Guest::Instance(instance) => {
+            let first = proto::AttachRequest { instance: instance.to_owned(), data: Vec::new(), port };
+            let rest = rest.map(|data| proto::AttachRequest { data, ..<_>::default() });
+            client.attach(tokio_stream::once(first).chain(rest)).await?
+        }
+        Guest::Copy(proto::VolumeJobRef { host, id }) => {
+            let first = proto::AttachTrialRequest { host: host.clone(), id: id.clone(), data: Vec::new(), port };
+            let rest = rest.map(|data| proto::AttachTrialRequest { data, ..<_>::default() });
+            client.attach_trial(tokio_stream::once(first).chain(rest)).await?
+        }
+    };
+    Ok((input, output.into_inner()))
 }
 
 /// Returns whether the user presses the detach key within `time`. Other keys are discarded.
@@ -173,7 +200,7 @@ struct Terminal {
 
 impl Terminal {
     /// Switches to raw mode, so that all keys are forwarded, including Ctrl-C.
-    fn open(&mut self, instance: &str) {
+    fn open(&mut self, guest: Guest<'_>) {
         if self.saved.is_some() {
             return;
         }
@@ -182,7 +209,10 @@ impl Terminal {
         raw.make_raw();
         if tcsetattr(io::stdin(), OptionalActions::Now, &raw).is_ok() {
             self.saved = Some(before);
-            self.print(&format!("Connected to the console of {instance}. Press Ctrl-] to detach."));
+            self.print(&match guest {
+                Guest::Instance(instance) => format!("Connected to the console of {instance}. Press Ctrl-] to detach."),
+                Guest::Copy(_) => "Connected to the console of the copy. Press Ctrl-] to delete the copy.".to_owned(),
+            });
         }
     }
 

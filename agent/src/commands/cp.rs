@@ -5,6 +5,7 @@ use blixard_proto::api as proto;
 use clap::Args;
 
 use super::ssh::session::Session;
+use super::trial::{self, SourceArgs};
 use crate::client::connect;
 use crate::client::lookup::{only_instance, read_status};
 use crate::error::{CliError, CliResult};
@@ -22,6 +23,8 @@ pub struct CpArgs {
     /// Port of the guest's SSH server
     #[arg(long, short = 'P', default_value_t = 22)]
     port: u16,
+    #[command(flatten)]
+    stored: SourceArgs,
     #[command(flatten)]
     socket: Socket,
 }
@@ -44,7 +47,7 @@ impl<'a> GuestPath<'a> {
 }
 
 pub async fn cp(args: &CpArgs) -> CliResult {
-    let CpArgs { source, destination, recursive, port, socket } = args;
+    let CpArgs { source, destination, recursive, port, stored, socket } = args;
     let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
     let instances = read_status(&mut client, proto::Freshness::Stale).await?.instances;
     // A local file name may contain a colon, so only the name of an existing VM makes a path remote.
@@ -59,6 +62,9 @@ pub async fn cp(args: &CpArgs) -> CliResult {
         }
         (_, [None, None]) => return Err(CliError::CopySides { why: "neither path is in a VM" }),
     };
+    if stored.is_stored() && sides[0].is_none() {
+        return Err(CliError::CopySides { why: "a backup or snapshot can only be the source" });
+    }
     let instance = only_instance(&mut client, guest.name).await?.name;
     let operand = |side: Option<GuestPath<'_>>, argument: &str| match side {
         Some(GuestPath { user, path, .. }) => format!("{user}@{instance}:{path}"),
@@ -70,6 +76,9 @@ pub async fn cp(args: &CpArgs) -> CliResult {
     let mut arguments = vec!["-s".to_owned()];
     arguments.extend(recursive.then(|| "-r".to_owned()));
     arguments.extend(["--".to_owned(), operand(sides[0], source), operand(sides[1], destination)]);
-    let session = Session { socket: &socket.socket, user: guest.user, instance: &instance, port: *port };
+    let session = Session { socket: &socket.socket, user: guest.user, instance: &instance, port: *port, copy: None };
+    if stored.is_stored() {
+        return trial::copy_files(stored, &session, &arguments).await;
+    }
     session.run(client, "scp", &arguments).await
 }

@@ -9,7 +9,7 @@ use blixard_proto::api as proto;
 use clap::Args;
 use session::Session;
 
-use super::console::{open, read_keys};
+use super::console::{Guest, open, read_keys};
 use crate::client::connect;
 use crate::client::lookup::only_instance;
 use crate::error::{CliError, CliResult};
@@ -33,6 +33,9 @@ pub struct SshArgs {
 pub struct ProxyArgs {
     instance: String,
     port: u16,
+    /// Host and job of the test copy to connect to, instead of the instance
+    #[arg(long, num_args = 2, value_names = ["HOST", "JOB"])]
+    copy: Vec<String>,
     #[command(flatten)]
     socket: Socket,
 }
@@ -45,17 +48,21 @@ pub async fn ssh(args: &SshArgs) -> CliResult {
     let instance = only_instance(&mut client, name).await?.name;
     let mut arguments = ["-l", user, "--", &instance].map(str::to_owned).to_vec();
     arguments.extend_from_slice(command);
-    Session { socket: &socket.socket, user, instance: &instance, port: *port }.run(client, "ssh", &arguments).await
+    Session { socket: &socket.socket, user, instance: &instance, port: *port, copy: None }
+        .run(client, "ssh", &arguments)
+        .await
 }
 
 /// Connects standard input and output to a TCP port of a guest.
 pub async fn proxy(args: &ProxyArgs) -> CliResult {
     let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
-    let (input, mut output) = open(&mut client, &args.instance, args.port).await.map_err(CliError::Rpc)?;
+    let job = args.copy.first_chunk().map(|[host, id]| proto::VolumeJobRef { host: host.clone(), id: id.clone() });
+    let guest = job.as_ref().map_or(Guest::Instance(&args.instance), Guest::Copy);
+    let (input, mut output) = open(&mut client, guest, args.port).await.map_err(CliError::Rpc)?;
     let mut keys = read_keys();
     tokio::spawn(async move {
         while let Some(data) = keys.recv().await {
-            if input.send(proto::AttachRequest { data, ..proto::AttachRequest::default() }).await.is_err() {
+            if input.send(data).await.is_err() {
                 return;
             }
         }

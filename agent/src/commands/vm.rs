@@ -26,7 +26,7 @@ use futures_util::future::join_all;
 use move_instance::{MoveArgs, move_all};
 
 use super::volume::adopt::{AdoptArgs, adopt};
-use super::{logs, ssh, volume};
+use super::{logs, ssh, trial, volume};
 use crate::client::follow::run_until_stdout_closed;
 use crate::client::lookup::{find, get_status, named, volumes_at};
 use crate::client::{Client, connect};
@@ -100,6 +100,16 @@ Examples:
   blixard vm exec web-0
   blixard vm exec web-0 -- uptime")]
     Exec(ssh::SshArgs),
+    /// Boot an isolated test copy of a VM, and open a shell or run a command in it
+    ///
+    /// The copy runs beside the VM, with its present data, a snapshot or a backup. It has no network, and all that it
+    /// writes is deleted when this command exits. The command reports whether the copy has become ready, and exits with
+    /// the status of the shell or command. A guest that its host cannot log in to gets its console instead of a shell.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm try db
+  blixard vm try db --backup -- systemctl --failed")]
+    Try(trial::TryArgs),
     /// List the volumes of VMs and their hosts
     ///
     /// Volumes are kept when their VM is no longer declared. Volumes that were abandoned or replaced are set aside on
@@ -273,6 +283,7 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Firewall { name, options } => firewall::show(&options, &name).await,
         VmCommand::Logs(args) => run_until_stdout_closed(logs::logs(&args)).await,
         VmCommand::Exec(args) => ssh::ssh(&args).await,
+        VmCommand::Try(args) => trial::try_copy(&args).await,
         VmCommand::Volumes { options } => volume::list(&options).await,
         VmCommand::Adopt(args) => adopt(&args).await,
         VmCommand::Create(args) => create(&args).await,

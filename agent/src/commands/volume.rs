@@ -83,12 +83,14 @@ Examples:
     /// Read backups in full and compare them with their checksums, or compare volumes with their standby's copy
     ///
     /// The exit status is 1 if a backup is damaged. `blixard status` then reports it too. With --standby, the exit
-    /// status is 1 if the copy differs. The standby then sets its version aside, and gets a new copy.
+    /// status is 1 if the copy differs. The standby then sets its version aside, and gets a new copy. With --boot, it is
+    /// 4 if a backup has failed its test, and otherwise 3 if one was not tested.
     #[command(after_long_help = "\
 Examples:
   blixard volume verify db
   blixard volume verify --target restic --latest
-  blixard volume verify db --standby")]
+  blixard volume verify db --standby
+  blixard volume verify db --boot")]
     Verify(backup::VerifyArgs),
     /// Delete the data that no backup in the restic repository uses
     ///

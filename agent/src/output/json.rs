@@ -475,15 +475,13 @@ pub fn explained(reply: proto::ExplainReply) -> String {
     line_of(&json!({ "vms": reply.instances.into_iter().map(of).collect::<Vec<_>>() }))
 }
 
-pub fn plan(reply: proto::PlanReply) -> String {
+pub fn plan(reply: proto::PlanReply) -> serde_json::Value {
     let of = |planned: proto::Planned| {
         let proto::Planned { instance, action, why } = planned;
         json!({ "instance": instance, "action": action, "why": why })
     };
     let changes: Vec<_> = reply.planned.into_iter().map(of).collect();
-    line_of(
-        &json!({ "changes": changes, "unchanged": reply.unchanged, "settings": reply.settings, "unknown": reply.unknown }),
-    )
+    json!({ "changes": changes, "unchanged": reply.unchanged, "settings": reply.settings, "unknown": reply.unknown })
 }
 
 pub fn manifests(reply: proto::ListManifestsReply) -> String {

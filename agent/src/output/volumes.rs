@@ -123,6 +123,7 @@ pub fn backups(backups: &[proto::VolumeBackup], style: Style) -> String {
         let id = if is_legacy { "no id".to_owned() } else { parts.join("@") };
         format!("{} ({}, {id})", volume.image, size(volume.bytes))
     };
+    let has_test = backups.iter().any(|backup| backup.boot_test.is_some());
     let row = |backup: &proto::VolumeBackup| -> Vec<Cell> {
         let volumes = plain(&backup.volumes.iter().map(volume).collect::<Vec<_>>().join(", "));
         let sequence = if backup.sequence == 0 { "-".to_owned() } else { backup.sequence.to_string() };
@@ -137,10 +138,23 @@ pub fn backups(backups: &[proto::VolumeBackup], style: Style) -> String {
             "" => volumes.into(),
             damage => Cell::new(format!("damaged: {}", plain(damage)), Colour::Bad),
         });
+        row.extend(has_test.then(|| boot_test(backup.boot_test.as_ref(), style)));
         row
     };
     let rows: Vec<_> = backups.iter().map(row).collect();
-    render(&["INSTANCE", "NAME", "SEQUENCE", "HOST", "AGE", "VOLUMES"], &rows, style.coloured)
+    let mut headings = vec!["INSTANCE", "NAME", "SEQUENCE", "HOST", "AGE", "VOLUMES"];
+    headings.extend(has_test.then_some("BOOT TEST"));
+    render(&headings, &rows, style.coloured)
+}
+
+fn boot_test(test: Option<&proto::BootTest>, style: Style) -> Cell {
+    match test {
+        None => "-".into(),
+        Some(test) if test.failure.is_empty() => {
+            Cell::new(format!("passed {} ago", style.since(test.at)), Colour::Good)
+        }
+        Some(test) => Cell::new(format!("failed {} ago", style.since(test.at)), Colour::Bad),
+    }
 }
 
 pub fn job_json(job: &proto::VolumeJob) -> Value {
@@ -185,6 +199,7 @@ pub fn backup_json(backup: &proto::VolumeBackup) -> Value {
         "unverified": backup.unverified,
         "unreachable": backup.unreachable,
         "otherCluster": some(&backup.other_cluster),
+        "bootTest": backup.boot_test.as_ref().map(|test| json!({ "at": test.at, "failure": some(&test.failure) })),
     })
 }
 

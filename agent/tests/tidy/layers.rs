@@ -26,6 +26,7 @@ const HOST: &[&str] = &[
     "console",
     "health",
     "inventory",
+    "trial",
     "requirements",
     "launcher",
     "systemd",

@@ -180,7 +180,7 @@ impl Cluster {
 
     pub fn start_job(&self, host: &str, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, CallError> {
         let id = JobId::random().as_str().to_owned();
-        let request = proto::StartVolumeJobRequest { host: host.to_owned(), id, spec: Some(spec) };
+        let request = proto::StartVolumeJobRequest { host: host.to_owned(), id, spec: Some(spec), trial: None };
         self.call_until_answered(&async |api| api.start_volume_job(request.clone()).await)
     }
 

@@ -7,6 +7,9 @@ use blixard_host::import::ImportError;
 use blixard_host::import::seed::SeedError;
 use blixard_host::relay::RelayError;
 use blixard_host::run_dir::FileError;
+use blixard_host::trial::TrialError;
+use blixard_host::trial::isolation::Obstacle;
+use blixard_host::trial::view::{ViewError, ViewLost};
 use blixard_host::volumes::VolumesError;
 use blixard_proto::api::VolumeJobRef;
 use blixard_proto::client::{self, SocketError};
@@ -208,6 +211,10 @@ pub enum JobError {
          backups, or copy the images while the VM is stopped"
     )]
     SharedStorage { instance: InstanceId, mount_point: String },
+    #[error("{0}")]
+    Aborted(String),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]
@@ -220,6 +227,38 @@ pub enum JobError {
     Operation(#[from] OperationError),
     #[error(transparent)]
     Record(FileError),
+}
+
+/// Why a test copy has not started, has ended, or has not passed its test.
+#[derive(Debug, thiserror::Error)]
+pub enum CopyError {
+    #[error("it cannot be isolated")]
+    NotIsolated(#[from] Obstacle),
+    #[error("it has no readiness check\nhint: set its `ready`, or import the guest module and give it a tap")]
+    NoCheck,
+    #[error("its volumes are not on this host\nhint: see `blixard volume ls`, and run the command again")]
+    NoVolumes,
+    #[error("the copy needs {needed_mib} MiB of memory, but only {available_mib} MiB are available on its host")]
+    NoMemory { needed_mib: u64, available_mib: u64 },
+    #[error("the copy was ended, because the disk of the volumes is almost full")]
+    DiskFull,
+    #[error("the copy has reached its time limit of {0}\nhint: choose a longer one with --timeout")]
+    TimedOut(String),
+    #[error("the copy was ended")]
+    Lost(#[from] ViewLost),
+    #[error("the copy has ended: {0}")]
+    Exited(String),
+    #[error("{0}")]
+    Failed(String),
+    #[error(
+        "it does not become ready in isolation, even as it runs now: {0}\nhint: add units that need a network to \
+         blixard.ignoredUnits in its guest"
+    )]
+    ControlFailed(String),
+    #[error(transparent)]
+    Trial(#[from] TrialError),
+    #[error(transparent)]
+    View(#[from] ViewError),
 }
 
 impl From<VolumesError> for JobError {

@@ -11,6 +11,7 @@ mod retry;
 mod set_aside;
 mod snapshots;
 mod standby;
+mod trial;
 mod waiting;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,6 +43,8 @@ pub use repository::RepositoryJob;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an operation waits for another to end before it is refused. This covers the cleanup of a killed job.
 const BRIEF_WAIT: Duration = Duration::from_secs(3);
+/// How long an operation waits for a test copy that it has asked to end, on a slow disk too.
+const PREEMPTION_WAIT: Duration = Duration::from_secs(120);
 
 /// The result of a job that succeeded, or of a verification that found damage.
 #[derive(Debug, Default)]
@@ -111,10 +114,13 @@ impl Job {
         }
     }
 
-    /// Waits until no other operation uses the volumes, for at most `limit`.
-    fn wait_for_claim(&self, limit: Duration) -> Result<Claim, JobError> {
+    /// Waits until no other operation uses the volumes, for at most `limit`. A test copy is ended instead.
+    fn wait_for_claim(&self, mut limit: Duration) -> Result<Claim, JobError> {
         let began = Instant::now();
         loop {
+            if self.volumes.preempt(&self.instance) {
+                limit = limit.max(PREEMPTION_WAIT);
+            }
             match self.volumes.claim(&self.instance) {
                 Err(VolumesError::Busy { .. }) if began.elapsed() < limit => self.pause_briefly()?,
                 claimed => return Ok(claimed?),
@@ -142,6 +148,9 @@ impl Job {
 
     /// Undoes what a killed job has done, or completes it if it had asked the cluster for a restart.
     pub fn recover(&self) -> Result<Outcome, JobError> {
+        if self.spec.operation().is_some_and(VolumeOperation::is_trial) {
+            return self.recover_trial();
+        }
         if !self.spec.operation().is_some_and(operations::needs_claim) {
             return Err(JobError::Killed);
         }

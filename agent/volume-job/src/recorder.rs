@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use blixard_daemon::volume_jobs::{JobDir, JobId, JobLock, JobRecord};
+use blixard_daemon::volume_jobs::{JobDir, JobId, JobLock, JobRecord, StopRequest};
 use blixard_host::volumes::progress::{Progress, ProgressReport, Step};
 use blixard_proto::api as proto;
-use blixard_proto::state::JobState;
-use blixard_sys::ErrorText;
+use blixard_proto::state::{JobState, VolumeOperation};
+use blixard_sys::{ErrorText, boot_time};
 
 use crate::error::{JobError, RecordError};
 use crate::job::Outcome;
@@ -31,11 +31,18 @@ impl Recorder {
 
     /// Publishes the progress, and passes on a cancellation. It must be called regularly while the job runs.
     pub fn refresh(&self) {
-        if self.jobs.is_cancelled(&self.id) {
+        if self.stop_request().is_some() {
             self.progress.cancel();
         }
         // Only the display depends on this.
         _ = self.publish_progress();
+    }
+
+    fn stop_request(&self) -> Option<StopRequest> {
+        let needs_renewal = self.record().job.operation().is_some_and(VolumeOperation::needs_renewal);
+        let is_abandoned = needs_renewal && self.jobs.is_abandoned(&self.id, boot_time::now());
+        let abandoned = || StopRequest::Abort("the copy was ended, because its command is gone".to_owned());
+        self.jobs.stop_request(&self.id).or_else(|| is_abandoned.then(abandoned))
     }
 
     /// Records the job's outcome, and returns the finished job.
@@ -43,6 +50,13 @@ impl Recorder {
     /// # Errors
     /// The record cannot be written.
     pub fn finish(&self, result: Result<Outcome, JobError>) -> Result<proto::VolumeJob, RecordError> {
+        let result = match (result, self.stop_request()) {
+            (Err(error), Some(StopRequest::Done)) if error.is_cancellation() => {
+                Ok(Outcome { message: "the copy was deleted".to_owned(), ..Outcome::default() })
+            }
+            (Err(error), Some(StopRequest::Abort(reason))) if error.is_cancellation() => Err(JobError::Aborted(reason)),
+            (result, _) => result,
+        };
         let mut record = self.record();
         if let Err(JobError::HandedOver { job, .. }) = &result {
             record.job.successor = Some(job.clone());

@@ -7,7 +7,7 @@
 #
 # QEMU emulates the CPU (TCG) even if KVM is available, so that a test behaves the same everywhere.
 {
-  # Directories of programs: busybox, dropbear, kernel, mke2fs, oldest, qemu, socat, sqlite (see ../image.py).
+  # Directories of programs: busybox, dropbear, kernel, mke2fs, oldest, qemu, sftp, socat, sqlite (see ../image.py).
   parts,
   # The directory of guest/*.c, compiled.
   programs,

@@ -10,6 +10,7 @@
 { part, programs }:
 let
   kernel = part "kernel";
+  sftp = part "sftp";
   sqlite = part "sqlite";
 
   each = function: list: builtins.concatStringsSep "" (map function list);
@@ -66,12 +67,14 @@ let
       migrates = true;
     };
 
-  # Serves an SQLite database on an ext4 volume at /cgi-bin/sql.
+  # Serves an SQLite database on an ext4 volume at /cgi-bin/sql, and its files by SFTP.
   database = {
     install = ''
       ${addModules "ext4-modules"}
       cp ${sqlite}/bin/.sqlite3 root/bin/sqlite3
-      cp -f ${sqlite}/lib/* root/lib
+      cp -f ${sqlite}/lib/* ${sftp}/lib/* root/lib
+      mkdir -p root/usr/lib
+      cp ${sftp}/bin/.sftp-server root/usr/lib/sftp-server
       ${addProgram "sql" ./guest/sql}
       ${addProgram "workload" ./guest/database}
     '';

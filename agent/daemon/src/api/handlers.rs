@@ -25,6 +25,7 @@ pub(super) mod snapshots;
 pub(super) mod status;
 pub(super) mod task_output;
 pub(super) mod tasks;
+mod trials;
 pub(super) mod usage;
 mod users;
 pub(super) mod vms;

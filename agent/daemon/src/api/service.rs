@@ -432,6 +432,29 @@ impl proto::api_server::Api for Service {
         Ok(Response::new(Box::pin(self.attach_stream(request.into_inner(), Console::Graphical).await?)))
     }
 
+    async fn plan_trials(
+        &self,
+        request: Request<proto::PlanTrialsRequest>,
+    ) -> Result<Response<proto::PlanTrialsReply>, Status> {
+        Ok(Response::new(proto::PlanTrialsReply { plans: self.trial_plans(request.into_inner()).await? }))
+    }
+
+    async fn renew_trial(
+        &self,
+        request: Request<proto::RenewTrialRequest>,
+    ) -> Result<Response<proto::RenewTrialReply>, Status> {
+        self.renew_or_end_trial(request.get_ref()).map(Response::new)
+    }
+
+    type AttachTrialStream = Self::AttachStream;
+
+    async fn attach_trial(
+        &self,
+        request: Request<Streaming<proto::AttachTrialRequest>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        Ok(Response::new(Box::pin(self.trial_stream(request.into_inner()).await?)))
+    }
+
     async fn login_key(
         &self,
         request: Request<proto::LoginKeyRequest>,

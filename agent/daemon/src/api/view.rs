@@ -39,6 +39,7 @@ pub mod survival;
 pub mod surviving_copies;
 pub mod suspension;
 mod tasks;
+pub mod trials;
 pub mod unjoined;
 pub mod unknowns;
 pub mod upgrade;

@@ -190,6 +190,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::BackupDamaged
         | Code::BackupMissing
         | Code::BackupRetentionFailed
+        | Code::BackupTestFailed
+        | Code::BackupUntested
         | Code::VolumeUnused
         | Code::VolumeTooSmall
         | Code::VolumeUnreserved

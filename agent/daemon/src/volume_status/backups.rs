@@ -34,6 +34,7 @@ pub fn problems(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> V
             problems.extend(target.failed_backup());
             problems.extend(target.vanished().or_else(|| target.failed_verification()));
             problems.extend(target.failed_retention());
+            problems.extend(target.failed_boot_test().or_else(|| target.untested()));
         }
     }
     if targets.restic.is_some() {
@@ -163,6 +164,38 @@ impl Target<'_> {
             let message = format!("the last verification of the backups of {} failed: {}", self.instance, job.message);
             let hint = hint_of(job, format!("run {} to try again", self.verify_command()));
             self.problem(ProblemCode::BackupFailed, message, hint)
+        })
+    }
+
+    fn boot_test_command(&self) -> String {
+        format!("`blixard volume verify {} --boot --target {target}`", self.instance, target = self.kind.as_str())
+    }
+
+    fn failed_boot_test(&self) -> Option<Problem> {
+        let test = self.history.boot_tests.get(&self.kind)?;
+        let message = format!(
+            "the backup {} of {} has failed its boot test: {}",
+            test.backup,
+            self.instance,
+            test.failure.as_ref()?
+        );
+        let hint = format!(
+            "look for the cause with `blixard vm try {} --backup --target {}`; once a new backup is made, run {}",
+            self.instance,
+            self.kind.as_str(),
+            self.boot_test_command()
+        );
+        Some(self.problem(ProblemCode::BackupTestFailed, message, hint))
+    }
+
+    /// Reports a boot test that has ended without a result, unless one has passed since on another host.
+    fn untested(&self) -> Option<Problem> {
+        let job = last_outcome(&self.jobs, &[VolumeOperation::BootBackup]).filter(|job| has_failed(job))?;
+        let is_outdated = self.history.boot_tests.get(&self.kind).is_some_and(|test| test.at.0 > job.started_at);
+        (!is_outdated).then(|| {
+            let message = format!("the backup of {} was not tested: {}", self.instance, job.message);
+            let hint = hint_of(job, format!("run {} to try again", self.boot_test_command()));
+            self.problem(ProblemCode::BackupUntested, message, hint)
         })
     }
 

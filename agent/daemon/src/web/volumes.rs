@@ -71,7 +71,8 @@ async fn host_for(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result
 /// Queues a job, and returns it.
 pub(super) async fn start(api: &AuthenticatedApi, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, Status> {
     let host = host_for(api, &spec).await?;
-    let request = proto::StartVolumeJobRequest { host, id: JobId::random().as_str().to_owned(), spec: Some(spec) };
+    let request =
+        proto::StartVolumeJobRequest { host, id: JobId::random().as_str().to_owned(), spec: Some(spec), trial: None };
     Ok(api.client().start_volume_job(request).await?.into_inner())
 }
 

@@ -30,7 +30,7 @@ use crate::volumes::copy::{Disk, FileDisk, copy, reflink, supports_reflinks};
 use crate::volumes::progress::{Progress, Step};
 use bitmaps::Tracking;
 use freeze::Freeze;
-use qemu_snapshot::{Snapshot, SnapshotError};
+use qemu_snapshot::{Priority, Snapshot, SnapshotError};
 
 /// Where a capture is copied to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -115,7 +115,8 @@ impl<'a> Capture<'a> {
             capture.warnings.extend(freeze.as_ref().and_then(Freeze::warning));
             let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(directory, parent));
             let images: Vec<_> = capture.files.keys().cloned().collect();
-            capture.snapshot = match socket.map(|socket| Snapshot::take(directory, &socket, &images, tracking)) {
+            let taken = socket.map(|socket| Snapshot::take(directory, &socket, &images, tracking, Priority::Snapshot));
+            capture.snapshot = match taken {
                 None | Some(Err(SnapshotError::NotRaw)) => None,
                 Some(taken) => Some(taken?),
             };

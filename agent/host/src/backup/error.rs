@@ -113,12 +113,12 @@ impl OperationError {
         matches!(self, Self::NoDirectory(_) | Self::Restic(ResticError::Missing { .. }))
     }
 
-    pub(super) fn reading(path: impl Into<PathBuf>) -> impl Fn(io::Error) -> Self {
+    pub(crate) fn reading(path: impl Into<PathBuf>) -> impl Fn(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Read { path: path.clone(), source }
     }
 
-    pub(super) fn writing(path: impl Into<PathBuf>) -> impl Fn(io::Error) -> Self {
+    pub(crate) fn writing(path: impl Into<PathBuf>) -> impl Fn(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Write { path: path.clone(), source }
     }

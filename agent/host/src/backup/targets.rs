@@ -12,6 +12,7 @@ use super::capture::bitmaps::Tracking;
 use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
 use super::error::OperationError;
 use crate::volumes::checksum::Checksum;
+use crate::volumes::copy::Disk;
 use crate::volumes::progress::Progress;
 
 /// When a new backup may share the data of an earlier one.
@@ -92,6 +93,12 @@ pub trait Store {
         target: Option<&File>,
         progress: &Progress,
     ) -> Result<Option<Checksum>, OperationError>;
+
+    /// Opens an image for random access, or returns `None` if it must be [read](Self::read) into a file first. Only pieces
+    /// are compared with their checksums.
+    fn open_in_place(&self, _: Backup<'_>, _image: &str) -> Result<Option<Box<dyn Disk + Send>>, OperationError> {
+        Ok(None)
+    }
 
     /// Returns the names of those of `backups` that the store's own policy keeps.
     fn kept_by_policy(&self, _backups: &[Backup<'_>], _: &Progress) -> Result<BTreeSet<String>, OperationError> {

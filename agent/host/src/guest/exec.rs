@@ -25,7 +25,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Timeout for the first attempt to connect to one address. It is short, so that a stale address delays little.
 pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-const SSH_PORT: u16 = 22;
+pub const SSH_PORT: u16 = 22;
 /// The exit statuses of ssh after its own errors, and of `timeout` after it has stopped the command.
 const SSH_ERROR: i32 = 255;
 pub(super) const TIMED_OUT: i32 = 124;
@@ -104,6 +104,19 @@ pub async fn run(
     if let Some(directory) = &access.guest_agent {
         return agent_exec::run(directory, command, timeout).await;
     }
+    output(access, command, timeout, connection).await.map(drop)
+}
+
+/// Like [`run`], only over SSH. Returns the end of the command's standard output.
+///
+/// # Errors
+/// Any [`ExecError`].
+pub async fn output(
+    access: &GuestAccess,
+    command: &str,
+    timeout: Duration,
+    connection: Connection,
+) -> Result<String, ExecError> {
     let key = fs::read(&access.login).ok();
     // Named after the key, so that no run of the VM uses the dead connection of an earlier one.
     let socket = key.as_ref().filter(|_| connection == Connection::Shared);
@@ -162,7 +175,7 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
 }
 
 /// Runs ssh for at most `limit`. `timeout` is the shorter one that the guest applies.
-async fn execute(ssh: Command, timeout: Duration, limit: Duration) -> Result<(), ExecError> {
+async fn execute(ssh: Command, timeout: Duration, limit: Duration) -> Result<String, ExecError> {
     let Output { status, stdout, stderr } = match program::run(ssh, "", Keep::Last(MAX_OUTPUT_BYTES), limit).await {
         Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(ExecError::TimedOut(limit)),
         output => output.map_err(ExecError::NoSsh)?,
@@ -170,7 +183,7 @@ async fn execute(ssh: Command, timeout: Duration, limit: Duration) -> Result<(),
     let has_started = !stdout.is_empty();
     let line = last_line(&stderr);
     Err(match status.code() {
-        Some(0) => return Ok(()),
+        Some(0) => return Ok(String::from_utf8_lossy(&stdout).trim().to_owned()),
         Some(SSH_ERROR) | None if has_started => ExecError::Disconnected,
         Some(SSH_ERROR) | None if line.starts_with(NO_CONNECTION) => ExecError::Unreachable(line),
         Some(SSH_ERROR) | None => ExecError::Login(line),
@@ -228,7 +241,7 @@ mod tests {
         let mut ssh = Command::new("sh");
         ssh.args(["-c", script]);
         let result = execute(ssh, Duration::from_secs(9), Duration::MAX).await;
-        result.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
+        result.map_or_else(|error| error.to_string(), |_| "ok".to_owned())
     }
 
     #[tokio::test]

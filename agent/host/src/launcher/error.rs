@@ -99,6 +99,8 @@ pub enum LauncherError {
     NetworkService(NetworkServiceError),
     #[error("cannot record the output of a task")]
     TaskOutput(#[source] io::Error),
+    #[error("cannot reach the job of the copy")]
+    Trial(#[source] io::Error),
     #[error("cannot capture the output of {task}")]
     Recorder { task: TaskId, source: io::Error },
     #[error("cannot execute {:?}", program.display())]

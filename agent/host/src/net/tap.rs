@@ -174,17 +174,29 @@ impl Taps {
                 LinkState::Leftover => remove(name)?,
                 LinkState::Absent => {}
             }
-            let tap = open(name, self.flags)?;
-            let failed = |attempt| move |source| TapError::Configure { attempt, name: name.clone(), source };
-            ioctl_int(&tap, TUNSETOWNER, uid as usize).map_err(failed("set the owner of"))?;
-            ioctl_int(&tap, TUNSETPERSIST, 1).map_err(failed("keep"))?;
-            let socket = socket().map_err(failed("configure"))?;
-            if let Some(bridge) = self.bridge(name, bridge) {
-                set_mac_address(&socket, name).map_err(failed("set the address of"))?;
-                attach(&socket, name, bridge)?;
-            }
-            set_link_up(&socket, name).map_err(failed("bring up"))
+            self.create_one(name, uid, self.bridge(name, bridge))
         })
+    }
+
+    /// Creates each tap without a bridge, in a network namespace that has none of them yet.
+    ///
+    /// # Errors
+    /// The first tap that cannot be created.
+    pub fn create_unattached(&self, uid: u32) -> Result<(), TapError> {
+        self.names.iter().try_for_each(|name| self.create_one(name, uid, None))
+    }
+
+    fn create_one(&self, name: &str, uid: u32, bridge: Option<&str>) -> Result<(), TapError> {
+        let tap = open(name, self.flags)?;
+        let failed = |attempt| move |source| TapError::Configure { attempt, name: name.to_owned(), source };
+        ioctl_int(&tap, TUNSETOWNER, uid as usize).map_err(failed("set the owner of"))?;
+        ioctl_int(&tap, TUNSETPERSIST, 1).map_err(failed("keep"))?;
+        let socket = socket().map_err(failed("configure"))?;
+        if let Some(bridge) = bridge {
+            set_mac_address(&socket, name).map_err(failed("set the address of"))?;
+            attach(&socket, name, bridge)?;
+        }
+        set_link_up(&socket, name).map_err(failed("bring up"))
     }
 
     /// Attaches a running VM's taps that have no master. Continues with the other taps after a failure.

@@ -75,6 +75,18 @@ pub struct BackupHistory {
     pub vanished: BTreeSet<TargetKind>,
     pub latest: BTreeMap<TargetKind, LatestBackup>,
     pub retention_failures: BTreeMap<TargetKind, Failure>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub boot_tests: BTreeMap<TargetKind, BootTest>,
+}
+
+/// The last boot test in a configured target that has passed or failed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BootTest {
+    pub backup: String,
+    pub sequence: u64,
+    pub at: Timestamp,
+    /// `None` if the test has passed.
+    pub failure: Option<String>,
 }
 
 /// The last backup that was made in a configured target.
@@ -96,6 +108,13 @@ impl BackupHistory {
     /// Returns [`LatestBackup::vanished`] for a target.
     pub fn vanished_latest(&self, kind: TargetKind) -> Option<&str> {
         self.latest.get(&kind)?.vanished.as_deref()
+    }
+
+    /// Records a boot test, unless a later backup has been tested: an older one says nothing about that.
+    pub fn record_boot_test(&mut self, kind: TargetKind, test: BootTest) {
+        if self.boot_tests.get(&kind).is_none_or(|last| last.sequence <= test.sequence) {
+            self.boot_tests.insert(kind, test);
+        }
     }
 
     /// Forgets what does not apply to new volumes. Deadlines stay, so that replacing volumes cannot postpone them.
@@ -292,6 +311,18 @@ mod tests {
         note.request_backups(Duration::ZERO, day(13));
         note.record_backup(None, day(13));
         assert_eq!(due(&mut note, &unconfigured, 13), Timestamp(0));
+    }
+
+    #[test]
+    fn a_boot_test_of_an_older_backup_does_not_hide_a_failure() {
+        let mut history = BackupHistory::default();
+        let mut has_failed_after = |sequence, failure: Option<&str>| {
+            let test = BootTest { backup: String::new(), sequence, at: day(1), failure: failure.map(str::to_owned) };
+            history.record_boot_test(TargetKind::Restic, test);
+            history.boot_tests[&TargetKind::Restic].failure.is_some()
+        };
+        assert!(has_failed_after(5, Some("it exited")) && has_failed_after(4, None));
+        assert!(!has_failed_after(5, None));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The lock that lets one operation at a time work on an instance's volumes.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
 
@@ -19,7 +19,49 @@ impl Drop for Claim {
     }
 }
 
+/// A claim whose holder gives way to any other operation.
+#[derive(Debug)]
+pub struct PreemptibleClaim {
+    /// Another operation removes this file, which works on a full disk too.
+    marker: PathBuf,
+    _claim: Claim,
+}
+
+impl PreemptibleClaim {
+    /// Returns whether the holder must drop the claim.
+    pub fn is_preempted(&self) -> bool {
+        !self.marker.exists()
+    }
+}
+
+impl Drop for PreemptibleClaim {
+    fn drop(&mut self) {
+        // A leftover only makes the next operation wait longer for a claim that is not preemptible.
+        _ = fs::remove_file(&self.marker);
+    }
+}
+
 impl VolumeDir {
+    /// Like [`Self::claim`], until another operation calls [`Self::preempt`].
+    ///
+    /// # Errors
+    /// `Busy`, `Note`.
+    pub fn claim_preemptibly(&self, instance: &InstanceId) -> Result<PreemptibleClaim, VolumesError> {
+        let claim = self.claim(instance)?;
+        let marker = self.preemption_marker(instance);
+        File::create(&marker).map_err(|source| VolumesError::Note { path: marker.clone(), source })?;
+        Ok(PreemptibleClaim { marker, _claim: claim })
+    }
+
+    /// Asks the holder of a preemptible claim to drop it. Returns whether there is one that had not been asked yet.
+    pub fn preempt(&self, instance: &InstanceId) -> bool {
+        fs::remove_file(self.preemption_marker(instance)).is_ok()
+    }
+
+    fn preemption_marker(&self, instance: &InstanceId) -> PathBuf {
+        self.notes_path(&format!("{instance}.preemptible"))
+    }
+
     /// Claims an instance's volumes, which need not exist yet.
     ///
     /// # Errors

@@ -89,6 +89,31 @@ impl Disk for FileDisk<'_> {
     }
 }
 
+/// A whole regular file, with the size that it had when it was opened.
+#[derive(Debug)]
+pub struct ImageFile {
+    file: File,
+    bytes: u64,
+}
+
+impl ImageFile {
+    /// # Errors
+    /// The file's size cannot be read.
+    pub fn new(file: File) -> io::Result<Self> {
+        Ok(Self { bytes: file.metadata()?.len(), file })
+    }
+}
+
+impl Disk for ImageFile {
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn read(&mut self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(chunk, at)
+    }
+}
+
 /// Copies a disk into an empty file and syncs it. Returns the checksum of what was read.
 ///
 /// # Errors

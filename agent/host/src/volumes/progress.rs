@@ -20,6 +20,8 @@ pub enum Step {
     /// Waiting for the agent to exchange the volumes at a restart. This cannot be cancelled.
     Restarting,
     Starting,
+    /// A test copy has booted.
+    Running,
 }
 
 impl Step {
@@ -32,6 +34,7 @@ impl Step {
             Self::Waiting => "waiting",
             Self::Restarting => "restarting",
             Self::Starting => "starting",
+            Self::Running => "running",
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The operations and states of volume jobs.
 
 use super::Label;
-use crate::api::{VolumeJob, VolumeJobSpec};
+use crate::api::{TrialStatus, VolumeJob, VolumeJobSpec};
 
 states! {
     /// What a volume job does.
@@ -37,6 +37,25 @@ states! {
         Reseed => "reseed",
         PlanReseed => "plan-reseed",
         PlanRestoreCopy => "plan-restore-copy",
+        /// Runs a test copy with the present data, until its command ends it.
+        Try => "try",
+        TrySnapshot => "try-snapshot",
+        TryBackup => "try-backup",
+        /// Tests whether a new system becomes ready with the present data.
+        Rehearse => "rehearse",
+        /// Tests whether the current system becomes ready with a backup.
+        BootBackup => "boot-backup",
+    }
+}
+
+states! {
+    /// The result of a test copy's readiness check.
+    Readiness {
+        Starting => "starting",
+        Ready => "ready",
+        Unready => "unready",
+        /// The VM has no readiness check.
+        Unchecked => "unchecked",
     }
 }
 
@@ -67,8 +86,13 @@ impl VolumeOperation {
             | Self::Initialize
             | Self::Prune
             | Self::RecordDamage
+            | Self::TryBackup
+            | Self::BootBackup
             | Self::PlanRestore => true,
             Self::Snapshot
+            | Self::Try
+            | Self::TrySnapshot
+            | Self::Rehearse
             | Self::PlanRollback
             | Self::PlanUndoUpdate
             | Self::ListSnapshots
@@ -82,6 +106,21 @@ impl VolumeOperation {
             | Self::PlanRestoreCopy
             | Self::RestoreCopy => false,
         }
+    }
+
+    /// Returns whether the operation boots a test copy.
+    pub fn is_trial(self) -> bool {
+        self.is_interactive() || matches!(self, Self::Rehearse | Self::BootBackup)
+    }
+
+    /// Returns whether the operation boots a test copy for a user to work in.
+    pub fn is_interactive(self) -> bool {
+        matches!(self, Self::Try | Self::TrySnapshot | Self::TryBackup)
+    }
+
+    /// Returns whether the job ends unless its command keeps renewing it.
+    pub fn needs_renewal(self) -> bool {
+        self.is_interactive() || self == Self::Rehearse
     }
 
     /// Returns whether the operation concerns a whole repository, and so needs no instance.
@@ -125,6 +164,12 @@ impl VolumeJobSpec {
     }
 }
 
+impl TrialStatus {
+    pub fn readiness(&self) -> Option<Readiness> {
+        Readiness::from_label(&self.readiness)
+    }
+}
+
 impl VolumeJob {
     pub fn state(&self) -> Option<JobState> {
         JobState::from_label(&self.state)
@@ -158,7 +203,13 @@ impl VolumeJob {
     /// Returns what the job does, such as `backup of db-0`.
     pub fn title(&self) -> String {
         let spec = self.spec.clone().unwrap_or_default();
-        let title = format!("{} of {}", spec.operation, spec.subject());
+        let noun = match spec.operation() {
+            Some(VolumeOperation::Rehearse) => "rehearsal",
+            Some(VolumeOperation::BootBackup) => "boot test of a backup",
+            Some(operation) if operation.is_interactive() => "test copy",
+            _ => &spec.operation,
+        };
+        let title = format!("{noun} of {}", spec.subject());
         if spec.restore_as.is_empty() { title } else { format!("{title} as {}", spec.recipient()) }
     }
 }

@@ -76,7 +76,10 @@ impl Migrator {
     fn await_claim(&self, order: &Order) -> Result<Option<Claim>, Failure> {
         while self.has_order(order) {
             match self.settings().volumes.claim(&self.instance) {
-                Err(VolumesError::Busy { .. }) => _ = self.mailbox.wait([], RETRY_DELAY),
+                Err(VolumesError::Busy { .. }) => {
+                    self.settings().volumes.preempt(&self.instance);
+                    _ = self.mailbox.wait([], RETRY_DELAY);
+                }
                 claim => return claim.map(Some).map_err(failed),
             }
         }

@@ -27,20 +27,32 @@ pub struct Session<'a> {
     pub user: &'a str,
     pub instance: &'a str,
     pub port: u16,
+    /// The test copy to log in to, instead of the instance.
+    pub copy: Option<&'a CopyLogin>,
+}
+
+pub struct CopyLogin {
+    pub job: proto::VolumeJobRef,
+    /// `None` if the guest takes no login key.
+    pub private_key: Option<String>,
 }
 
 impl Session<'_> {
     /// Runs `program`, which is ssh or scp, with the options of this login followed by `arguments`.
     pub async fn run(&self, mut client: Client, program: &'static str, arguments: &[String]) -> CliResult {
-        let Self { socket, user, instance, port } = *self;
+        let Self { socket, user, instance, port, copy } = *self;
         let failed = |source| CliError::Ssh { program, source };
         let own = std::env::current_exe().map_err(failed)?;
-        let proxy_command = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(socket));
-        // Without a cluster login key, ssh falls back to the user's own keys.
-        let key = match client.login_key(proto::LoginKeyRequest { instance: instance.to_owned() }).await {
-            Ok(reply) if user == "root" => Some(key_memfd(&reply.into_inner().private_key).map_err(failed)?),
-            _ => None,
+        let mut proxy_command = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(socket));
+        let key = if let Some(CopyLogin { job, private_key }) = copy {
+            proxy_command = format!("{proxy_command} --copy {} {}", quoted(job.host.as_ref()), quoted(job.id.as_ref()));
+            private_key.clone()
+        } else {
+            let reply = client.login_key(proto::LoginKeyRequest { instance: instance.to_owned() }).await;
+            reply.ok().map(|reply| reply.into_inner().private_key)
         };
+        // Without a cluster login key, ssh falls back to the user's own keys.
+        let key = key.filter(|_| user == "root").map(|key| key_memfd(&key)).transpose().map_err(failed)?;
         let mut command = Command::new(program);
         if let Some(remote) = Route::remote_for(socket) {
             command.env("BLIXARD_IDENTITY", &remote.identity);
@@ -68,7 +80,7 @@ impl Session<'_> {
             ended = running.wait() => ended.map_err(failed)?,
             // The program is killed when its handle is dropped.
             () = unread => return Ok(ExitCode::from(BROKEN_PIPE)),
-            removed = wait_for_removal(client, instance, true) => {
+            removed = wait_for_removal(client, instance, true), if copy.is_none() => {
                 return removed.and(Err(CliError::Removed { name: instance.to_owned() }));
             }
             _ = terminated.recv() => return Ok(ExitCode::from(128 + 15)),

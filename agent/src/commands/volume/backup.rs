@@ -14,6 +14,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::request::{Access, Place, Request, TargetArgs, Wait, failure, print_outcome, stale_status};
+use crate::commands::trial::test;
 use crate::error::CliResult;
 use crate::options::{WaitByDefault, WriteOptions};
 use crate::output::text::current_style;
@@ -75,6 +76,9 @@ pub struct VerifyArgs {
     /// Compare the volumes with their standby's copy instead, while the VM keeps running
     #[arg(long, requires = "names", conflicts_with_all = ["directory", "at", "latest", "target", "on"])]
     standby: bool,
+    /// Boot the latest backup as an isolated test copy instead, and check that it becomes ready
+    #[arg(long, conflicts_with_all = ["directory", "standby", "no_wait"])]
+    boot: bool,
     #[command(flatten)]
     wait: WaitByDefault,
     #[command(flatten)]
@@ -172,6 +176,9 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
     for Request { spec, .. } in &mut requests {
         spec.name = args.at.clone().unwrap_or_default();
         spec.latest_only = args.latest;
+    }
+    if args.boot {
+        return test::boot_backups(requests, options).await;
     }
     place.run_all(requests, args.wait.into(), options).await
 }

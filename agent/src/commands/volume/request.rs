@@ -29,7 +29,7 @@ use crate::output::plan::write_err;
 use crate::output::volumes::{active_job, job_json, plain};
 
 /// How long a job's host may be unreachable, for example while its agent restarts, before the command stops waiting.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options that select a backup target. The command's own `directory` argument is the alternative.
 #[derive(Args, Debug)]
@@ -237,7 +237,8 @@ impl Place {
         // All jobs are queued first, so that none depends on this process.
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
         for Request { host, id, spec } in requests {
-            let request = proto::StartVolumeJobRequest { host, id: id.as_str().to_owned(), spec: Some(spec) };
+            let request =
+                proto::StartVolumeJobRequest { host, id: id.as_str().to_owned(), spec: Some(spec), trial: None };
             jobs.push(match self.start(&mut client, &request, options).await {
                 Ok(job) => job,
                 Err(error) if is_single => return Err(error),
@@ -361,7 +362,7 @@ async fn poll_until_finished(job: &mut proto::VolumeJob, options: &WriteOptions)
     }
 }
 
-fn failed(job: proto::VolumeJob, error: &CliError) -> proto::VolumeJob {
+pub fn failed(job: proto::VolumeJob, error: &CliError) -> proto::VolumeJob {
     let ErrorText { message, hint } = ErrorText::of(error);
     proto::VolumeJob { state: JobState::Failed.to_string(), message, hint: hint.unwrap_or_default(), ..job }
 }
@@ -398,6 +399,13 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
         Some(VolumeOperation::RecordDamage) => ("record the damage of", ErrorCode::BackupFailed),
         Some(VolumeOperation::Reseed | VolumeOperation::PlanReseed) => ("reseed", ErrorCode::RestoreFailed),
         Some(VolumeOperation::Prune) => ("prune", ErrorCode::BackupFailed),
+        Some(VolumeOperation::BootBackup) => ("test a backup of", ErrorCode::BackupFailed),
+        Some(
+            VolumeOperation::Try
+            | VolumeOperation::TrySnapshot
+            | VolumeOperation::TryBackup
+            | VolumeOperation::Rehearse,
+        ) => ("run a copy of", ErrorCode::Aborted),
         Some(
             VolumeOperation::Restore
             | VolumeOperation::RestoreCopy

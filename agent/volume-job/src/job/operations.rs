@@ -22,7 +22,10 @@ use super::{BRIEF_WAIT, Job, JobError, Outcome};
 /// Returns whether an operation needs exclusive use of the volumes, and may leave something behind if it is killed.
 pub fn needs_claim(operation: VolumeOperation) -> bool {
     let only_uses_backups = matches!(operation, VolumeOperation::Verify | VolumeOperation::Forget);
-    !(only_uses_backups || operation.is_listing() || operation == VolumeOperation::VerifyStandby)
+    !(only_uses_backups
+        || operation.is_listing()
+        || operation.is_trial()
+        || operation == VolumeOperation::VerifyStandby)
 }
 
 /// Returns whether `directory` is the one that this host's scheduled backups go to.
@@ -67,6 +70,11 @@ impl Job {
             VolumeOperation::PlanRollback => self.plan_rollback(),
             VolumeOperation::UndoUpdate => self.undo_update(),
             VolumeOperation::PlanUndoUpdate => self.plan_undo_update(),
+            VolumeOperation::Try
+            | VolumeOperation::TrySnapshot
+            | VolumeOperation::TryBackup
+            | VolumeOperation::Rehearse
+            | VolumeOperation::BootBackup => self.run_trial(kind),
             VolumeOperation::Initialize | VolumeOperation::Prune | VolumeOperation::RecordDamage => {
                 Err(JobError::Unsupported)
             }
@@ -109,7 +117,11 @@ impl Job {
                 self.config.name()
             ));
         }
-        Ok(Outcome { warnings, backups, ..Outcome::default() })
+        Ok(Outcome {
+            message: self.describe_unlisted_boot_test(target, &backups).unwrap_or_default(),
+            warnings,
+            backups,
+        })
     }
 
     pub(super) fn describe(&self, target: &Target<'_>, verdicts: Vec<Verdict>) -> Vec<proto::VolumeBackup> {
@@ -122,7 +134,10 @@ impl Job {
                 .map(|(image, bytes)| proto::BackupVolume { image: image.clone(), id: id(image), bytes: *bytes })
                 .collect()
         };
+        let mut history = self.volumes.read_note(&self.source.to_string()).unwrap_or_default().backups;
+        let last_test = operation.target.and_then(|kind| history.boot_tests.remove(&kind));
         let describe = |(entry, damage): Verdict| {
+            let boot_test = last_test.as_ref().filter(|test| test.backup == entry.name);
             let metadata = entry.metadata.as_ref().ok();
             let other_cluster = metadata.and_then(|metadata| metadata.other_cluster(operation.cluster));
             proto::VolumeBackup {
@@ -136,6 +151,8 @@ impl Job {
                 unverified: damage.is_none() && operation.is_unverified(&**store, &entry.name),
                 damage: damage.unwrap_or_default(),
                 unreachable: false,
+                boot_test: boot_test
+                    .map(|test| proto::BootTest { at: test.at.0, failure: test.failure.clone().unwrap_or_default() }),
                 name: entry.name,
             }
         };

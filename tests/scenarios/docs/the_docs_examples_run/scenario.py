@@ -19,6 +19,8 @@ SECRET = "/var/lib/secrets/blixard"  # as in the template
 OWN_SCENARIO = "docs/tutorials/getting-started.md"  # getting_started_works_as_written
 # A command → what this cluster lacks for it, and the test that runs the command instead.
 COVERED_ELSEWHERE = {
+    " --boot": ("a guest with a volume", "tests/scenarios/storage/a_copy_rehearses_an_update/scenario.py"),
+    " --rehearse": ("a guest with a volume", "tests/scenarios/storage/a_copy_rehearses_an_update/scenario.py"),
     " --whole-disk": ("a disk with partitions", "tests/scenarios/images/an_imported_disk_and_an_installer_boot/scenario.py"),
     "api.blixard.invalid": ("a gRPC client", "tests/scenarios/security/a_stock_grpc_client_calls_the_api/scenario.py"),
     "blixard agent": ("systemd starts the agents", "tests/rendered/units/blixard.service"),
@@ -44,6 +46,7 @@ COVERED_ELSEWHERE = {
     "volume restore-copy": ("two versions", "tests/scenarios/storage/a_replicated_vm_survives_its_host/scenario.py"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
     "vm exec": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
+    "vm try": ("a guest with a volume", "tests/scenarios/storage/a_copy_rehearses_an_update/scenario.py"),
 }
 HINT = f"Fix the example. If it is right and needs more than this cluster has, see {HERE.relative_to(REPOSITORY)}."
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::manifest::{Networks, VmSpec};
 use crate::refusal::Refusal;
 use crate::state::{Instance, State};
-use crate::types::{AddressRange, InstanceId, Level, NodeId};
+use crate::types::{AddressRange, Failover, Generation, InstanceId, Level, NodeId};
 use crate::unit::{UnitAddresses, VmUnit};
 
 /// The addresses of an instance in a network: at most one for IPv4 and one for IPv6.
@@ -124,6 +124,13 @@ impl State {
     fn ips_of_others(&self, id: &InstanceId) -> BTreeSet<IpAddr> {
         let others = self.instances.iter().filter(|(other, _)| *other != id);
         others.flat_map(|(_, instance)| instance.addresses()).flat_map(|assigned| &assigned.ips).copied().collect()
+    }
+
+    /// Returns the unit that an instance of `spec` would get if it were placed now, or `None` if it has no runner or
+    /// no address is free.
+    pub fn unit_if_placed(&self, id: &InstanceId, spec: &VmSpec) -> Option<VmUnit> {
+        let unit = spec.unit(id, Generation(1), Failover::Manual, self.sizing_level())?;
+        self.with_addresses(spec, unit).ok().map(|(_, unit)| unit)
     }
 
     /// Allocates addresses for a new placement and adds them to `unit`.

@@ -39,11 +39,21 @@ impl Service {
             (Console::Serial, port) => (format!("connect to port {port} of"), instances.port(unit, port)),
         };
         let record = audit::instance_action(&action, &instance);
-        let guest_stream = connecting.await;
-        let (output, input) = tokio::io::split(guest_stream.map_err(Status::failed_precondition)?);
+        let guest = connecting.await.map_err(Status::failed_precondition)?;
         self.record_action(record);
+        Ok(self.exchange(guest, data, request.map(|next| next.map(|next| next.data))))
+    }
+
+    /// Sends `first` and the `rest` of a client's input to `guest`, and returns the guest's output.
+    pub(super) fn exchange<I: Stream<Item = Result<Vec<u8>, Status>> + Send + Unpin + 'static>(
+        &self,
+        guest: GuestStream,
+        first: Vec<u8>,
+        rest: I,
+    ) -> impl Stream<Item = Result<proto::AttachReply, Status>> + use<I> {
+        let (output, input) = tokio::io::split(guest);
         let mut input_task = JoinSet::new();
-        input_task.spawn_on(forward_input(data, request, input), &self.runtime);
+        input_task.spawn_on(forward_input(first, rest, input), &self.runtime);
         // The input task is dropped, and so cancelled, with the stream.
         let chunks = stream::unfold((output, input_task), async |(mut output, input_task)| {
             let mut data = Vec::with_capacity(MAX_CHUNK_BYTES);
@@ -53,22 +63,20 @@ impl Service {
             }
         });
         // Start the response immediately, even if the instance produces no output.
-        Ok(stream::iter([Ok(proto::AttachReply::default())]).chain(chunks))
+        stream::iter([Ok(proto::AttachReply::default())]).chain(chunks)
     }
 }
 
 /// Forwards client input to the guest until the request ends or the instance exits.
 async fn forward_input(
     first: Vec<u8>,
-    mut request: Streaming<proto::AttachRequest>,
+    mut rest: impl Stream<Item = Result<Vec<u8>, Status>> + Unpin,
     mut input: WriteHalf<GuestStream>,
 ) {
     let mut data = first;
     while input.write_all(&data).await.is_ok() {
-        match request.message().await {
-            Ok(Some(next)) => data = next.data,
-            Ok(None) | Err(_) => break,
-        }
+        let Some(Ok(next)) = rest.next().await else { break };
+        data = next;
     }
     // Half-close: output may continue. A failure means that the instance has exited.
     let _ = input.shutdown().await;

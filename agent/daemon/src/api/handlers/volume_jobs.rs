@@ -15,7 +15,7 @@ use crate::api::middleware::scope::VmScope;
 use crate::api::middleware::{audit, permissions};
 use crate::api::{Service, check_size, parse};
 use crate::config::Backups;
-use crate::volume_jobs::{JobDir, JobId, JobRecord};
+use crate::volume_jobs::{JobDir, JobId, JobRecord, StopRequest};
 
 /// Maximum number of unfinished jobs on a host.
 const MAX_ACTIVE_JOBS: usize = 1000;
@@ -26,7 +26,7 @@ const MAX_PEERS: usize = limits::VOLUME_JOBS.max;
 impl Service {
     /// Queues a job, which the agent then starts. A repeated request returns the existing job.
     pub(crate) fn start_job(&self, request: proto::StartVolumeJobRequest) -> Result<proto::VolumeJob, Status> {
-        let proto::StartVolumeJobRequest { host, id, spec } = request;
+        let proto::StartVolumeJobRequest { host, id, spec, trial } = request;
         let id = parse_id(&id)?;
         let mut spec = spec.unwrap_or_default();
         let (jobs, backups) = self.instances()?.volume_jobs();
@@ -52,17 +52,20 @@ impl Service {
                 "{host} already has {MAX_ACTIVE_JOBS} volume jobs; hint: `blixard volume jobs` shows their progress"
             )));
         }
-        let copying =
-            (!spec.restore_as.is_empty()).then(|| format!("give {} a copy of the volumes of", spec.recipient()));
-        let record = JobRecord::new(&host, &id, spec, JobState::Queued);
+        let trial = operation.is_trial().then(|| self.complete_trial(&spec.instance, trial)).transpose()?;
+        let action = describe_request(operation, &spec, trial.as_ref());
+        let record = JobRecord { trial, ..JobRecord::new(&host, &id, spec, JobState::Queued) };
         let failed = |error| Status::internal(error_chain(&error));
+        if operation.needs_renewal() {
+            jobs.renew(&id).map_err(failed)?;
+        }
         let lock =
             jobs.try_lock(&id).map_err(failed)?.ok_or_else(|| Status::aborted("the job is already being queued"))?;
         lock.write(&record).map_err(failed)?;
         drop(lock);
         self.volume_job_added.notify_one();
-        if let Some(words) = audit_text(operation) {
-            self.record_action(job_action(copying.as_deref().unwrap_or(words), instance.as_ref()));
+        if let Some(words) = action {
+            self.record_action(job_action(&words, instance.as_ref()));
         }
         Ok(record.job)
     }
@@ -85,7 +88,7 @@ impl Service {
         if job.is_finished() {
             return Err(Status::failed_precondition(format!("job {} has already finished: {}", job.id, job.state)));
         }
-        jobs.cancel(&id).map_err(|error| Status::internal(error_chain(&error)))?;
+        jobs.stop(&id, &StopRequest::Cancel).map_err(|error| Status::internal(error_chain(&error)))?;
         let instance = job.spec.and_then(|spec| spec.instance.parse().ok());
         self.record_action(job_action("cancel a volume job of", instance.as_ref()));
         Ok(())
@@ -97,11 +100,11 @@ impl Service {
     }
 }
 
-fn parse_id(id: &str) -> Result<JobId, Status> {
+pub(super) fn parse_id(id: &str) -> Result<JobId, Status> {
     id.parse().map_err(|error| Status::invalid_argument(error_chain(&error)))
 }
 
-fn find(jobs: &JobDir, id: &JobId) -> Result<proto::VolumeJob, Status> {
+pub(super) fn find(jobs: &JobDir, id: &JobId) -> Result<proto::VolumeJob, Status> {
     let gone = || Status::not_found(format!("job {} is unknown; its host may have rebooted", id.as_str()));
     jobs.read(id).map(|record| record.job).filter(|job| VmScope::current().has_job(job)).ok_or_else(gone)
 }
@@ -113,6 +116,9 @@ fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, Option<Inst
         return Err(Status::invalid_argument(limits));
     }
     check_size(limits::NAME, "target", spec.target.len())?;
+    if operation.is_trial() && !spec.restore_as.is_empty() {
+        return Err(Status::invalid_argument("a test copy cannot have another name"));
+    }
     if !spec.restore_as.is_empty() {
         VmScope::current().require_vm(&spec.restore_as)?;
     }
@@ -160,6 +166,20 @@ fn choose_target(host: &str, spec: &proto::VolumeJobSpec, backups: &Backups) -> 
     })
 }
 
+/// Returns the words that precede the instance in the audit event of a job, if it has one.
+fn describe_request(
+    operation: VolumeOperation,
+    spec: &proto::VolumeJobSpec,
+    trial: Option<&proto::TrialSpec>,
+) -> Option<String> {
+    let words = audit_text(operation)?;
+    Some(match trial.and_then(|trial| trial.system.as_ref()) {
+        Some(system) => format!("boot {} {words}", system.runner),
+        None if spec.restore_as.is_empty() => words.to_owned(),
+        None => format!("give {} a copy of the volumes of", spec.recipient()),
+    })
+}
+
 fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
     Some(match operation {
         VolumeOperation::Backup => "back up the volumes of",
@@ -173,6 +193,9 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         VolumeOperation::Forget => "remove the old backups of",
         VolumeOperation::Initialize => "initialize",
         VolumeOperation::Prune => "prune",
+        VolumeOperation::Try | VolumeOperation::Rehearse => "as a test copy of",
+        VolumeOperation::TrySnapshot => "as a test copy of a snapshot of",
+        VolumeOperation::TryBackup | VolumeOperation::BootBackup => "as a test copy of a backup of",
         VolumeOperation::Verify
         | VolumeOperation::RecordDamage
         | VolumeOperation::PlanRestore

@@ -33,7 +33,7 @@ pub fn routing_of<B>(request: &http::Request<B>) -> Routing {
 /// Returns the maximum size of `request`.
 pub fn size_limit<B>(request: &http::Request<B>) -> Limit {
     match Rpc::from_name(method(request)) {
-        Some(Rpc::Apply | Rpc::Plan | Rpc::PlanOperation | Rpc::WhatIf) => limits::MANIFEST_REQUEST,
+        Some(Rpc::Apply | Rpc::Plan | Rpc::PlanOperation | Rpc::PlanTrials | Rpc::WhatIf) => limits::MANIFEST_REQUEST,
         _ => limits::REQUEST,
     }
 }

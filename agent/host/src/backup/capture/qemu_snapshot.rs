@@ -1,7 +1,8 @@
 //! Point-in-time snapshots of a running VM's disks.
 //!
 //! Before the guest overwrites a block, QEMU copies it to an overlay file next to the volumes, and exports the overlay
-//! over NBD. A slow or failing reader therefore does not affect the guest.
+//! over NBD. A slow or failing reader therefore does not affect the guest. A [`Priority`] says what happens if the
+//! overlay cannot be written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,6 +24,12 @@ use crate::run_dir::{RUN_DIR, RunDir};
 
 /// Prefix of the QEMU jobs and block nodes that a backup creates.
 const NAME_PREFIX: &str = "blixard-backup-";
+/// Prefix of the filters that preserve blocks. QEMU removes each with its job.
+const FILTER_PREFIX: &str = "blixard-filter-";
+/// Prefix of the block nodes that read a snapshot through its filter, which knows whether it is broken.
+const ACCESS_PREFIX: &str = "blixard-access-";
+/// The first version whose backup job has `on-cbw-error`.
+const BREAKS_SNAPSHOTS_SINCE: (u64, u64) = (10, 1);
 /// The NBD socket, relative to the VM's working directory, which is also QEMU's.
 const NBD_SOCKET: &str = "backup.sock";
 /// The id of the first fd set passed to QEMU.
@@ -42,10 +49,24 @@ pub enum SnapshotError {
     Save(String),
     #[error("a volume is not a raw image")]
     NotRaw,
+    #[error(
+        "its QEMU is older than 10.1, and would pause the guest if the disk filled up\nhint: update the VM, or use a \
+         snapshot"
+    )]
+    OldQemu,
     #[error("a block job of QEMU did not end within {} s", JOB_TIMEOUT.as_secs())]
     Timeout,
     #[error("cannot read the disk from QEMU\nhint: check whether the VM has exited, or was suspended")]
     Read(#[source] io::Error),
+}
+
+/// What continues to work if the overlay cannot be written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Priority {
+    /// The guest is paused until the snapshot is dropped.
+    Snapshot,
+    /// All further reads of the snapshot fail.
+    Guest,
 }
 
 #[derive(Deserialize)]
@@ -90,12 +111,13 @@ impl Snapshot {
         socket: &str,
         images: &[String],
         tracking: Option<&Tracking>,
+        priority: Priority,
     ) -> Result<Self, SnapshotError> {
         let mut snapshot = Self::new(directory, socket);
         // An earlier backup may have been killed.
         snapshot.clear()?;
         snapshot.is_in_qemu = true;
-        snapshot.exports = snapshot.begin(images, tracking)?;
+        snapshot.exports = snapshot.begin(images, tracking, priority)?;
         Ok(snapshot)
     }
 
@@ -128,10 +150,19 @@ impl Snapshot {
         Monitor::connect(&self.directory, &self.socket)
     }
 
-    fn begin(&self, images: &[String], tracking: Option<&Tracking>) -> Result<BTreeMap<String, String>, SnapshotError> {
+    fn begin(
+        &self,
+        images: &[String],
+        tracking: Option<&Tracking>,
+        priority: Priority,
+    ) -> Result<BTreeMap<String, String>, SnapshotError> {
         let mut monitor = self.monitor()?;
+        if priority == Priority::Guest && version(&mut monitor)? < BREAKS_SNAPSHOTS_SINCE {
+            return Err(SnapshotError::OldQemu);
+        }
         let mut exports = BTreeMap::new();
         let mut actions = Vec::new();
+        let mut access_nodes = Vec::new();
         let mut export_options = Vec::new();
         let attached = drives::list(&mut monitor, &self.directory)?;
         for (number, drive) in attached.into_iter().filter(|drive| images.contains(&drive.image)).enumerate() {
@@ -144,13 +175,21 @@ impl Snapshot {
             }
             let own = format!("{NAME_PREFIX}{number}");
             self.add_overlay(&mut monitor, number, &own, &node, bytes)?;
-            let save = json!({
+            let mut save = json!({
                 "job-id": own, "device": node, "target": own, "sync": "none", "auto-dismiss": false
             });
+            let mut options = json!({ "type": "nbd", "id": own, "node-name": own, "name": own });
+            if priority == Priority::Guest {
+                let filter = format!("{FILTER_PREFIX}{number}");
+                let access = format!("{ACCESS_PREFIX}{number}");
+                save["filter-node-name"] = json!(filter);
+                save["on-cbw-error"] = json!("break-snapshot");
+                options["node-name"] = json!(access);
+                access_nodes.push(json!({ "driver": "snapshot-access", "node-name": access, "file": filter }));
+            }
             // In this order, no write can fall between the snapshot and either bitmap.
             actions.extend(tracking.map(|tracking| tracking.start_action(&node)));
             actions.push(json!({ "type": "blockdev-backup", "data": save }));
-            let mut options = json!({ "type": "nbd", "id": own, "node-name": own, "name": own });
             if let Some(tracking) = tracking
                 && let Some(base) = tracking.keep_only_base(&mut monitor, &node)?
             {
@@ -161,6 +200,9 @@ impl Snapshot {
             exports.insert(image, own);
         }
         monitor.execute("transaction", &json!({ "actions": actions }))?;
+        for node in &access_nodes {
+            monitor.execute("blockdev-add", node)?;
+        }
         // QEMU does not replace a socket left by a killed VM.
         _ = fs::remove_file(self.directory.join(NBD_SOCKET));
         monitor.execute("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": NBD_SOCKET } } }))?;
@@ -213,6 +255,7 @@ impl Snapshot {
         let mut monitor = self.monitor()?;
         // This fails if no server is running.
         _ = monitor.execute("nbd-server-stop", &json!({}));
+        delete_nodes(&mut monitor, ACCESS_PREFIX)?;
         let began = Instant::now();
         loop {
             let jobs = jobs(&mut monitor)?;
@@ -228,14 +271,7 @@ impl Snapshot {
             }
             wait_for_job(began)?;
         }
-        let nodes = monitor.execute("query-named-block-nodes", &json!({ "flat": true }))?;
-        let names = all(&nodes).filter_map(|node| node["node-name"].as_str());
-        let mut names: Vec<_> = names.filter(|name| name.starts_with(NAME_PREFIX)).collect();
-        // Delete each overlay node before its file node.
-        names.sort_by_key(|name| name.len());
-        for name in names {
-            monitor.execute("blockdev-del", &json!({ "node-name": name }))?;
-        }
+        delete_nodes(&mut monitor, NAME_PREFIX)?;
         for set in all(&monitor.execute("query-fdsets", &json!({}))?) {
             if set["fdset-id"].as_u64() >= Some(FIRST_FDSET as u64) {
                 monitor.execute("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
@@ -256,6 +292,21 @@ impl Drop for Snapshot {
         // The VM may have exited. Otherwise the next backup retries the cleanup.
         _ = self.is_in_qemu.then(|| self.clear());
     }
+}
+
+fn delete_nodes(monitor: &mut Monitor, prefix: &str) -> Result<(), MonitorError> {
+    let nodes = monitor.execute("query-named-block-nodes", &json!({ "flat": true }))?;
+    let names = all(&nodes).filter_map(|node| node["node-name"].as_str());
+    let mut names: Vec<_> = names.filter(|name| name.starts_with(prefix)).collect();
+    // Delete each overlay node before its file node.
+    names.sort_by_key(|name| name.len());
+    names.iter().try_for_each(|name| monitor.execute("blockdev-del", &json!({ "node-name": name })).map(drop))
+}
+
+/// Returns QEMU's major and minor version.
+fn version(monitor: &mut Monitor) -> Result<(u64, u64), MonitorError> {
+    let version = &monitor.execute("query-version", &json!({}))?["qemu"];
+    Ok((version["major"].as_u64().unwrap_or_default(), version["minor"].as_u64().unwrap_or_default()))
 }
 
 /// Sleeps until the next poll of a job.

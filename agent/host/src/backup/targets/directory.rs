@@ -32,12 +32,12 @@ use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
 use crate::files::{anonymous_file, names_in};
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
 use crate::volumes::copy::{
-    CopyError, Disk as _, FileDisk, copy, reflink, stored_checksum, supports_reflinks, verify_copy,
+    CopyError, Disk, FileDisk, ImageFile, copy, reflink, stored_checksum, supports_reflinks, verify_copy,
 };
 use crate::volumes::progress::{Progress, Step};
 use crate::volumes::{VolumeDir, random_hex};
 use incremental::{Base, Plan};
-use pieces::Reader;
+use pieces::{PiecedImage, Reader};
 
 const METADATA_FILE: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
@@ -475,6 +475,16 @@ impl Store for DirectoryStore {
             }
             Ok(found) => Ok(clone.is_none().then_some(found)),
         }
+    }
+
+    fn open_in_place(&self, backup: Backup<'_>, image: &str) -> Result<Option<Box<dyn Disk + Send>>, OperationError> {
+        let path = self.path(backup.name).join(image);
+        let unreadable = OperationError::reading(&path);
+        Ok(Some(if backup.metadata.incremental.is_some() {
+            Box::new(PiecedImage::open(path.clone(), backup.metadata.images[image]).map_err(unreadable)?)
+        } else {
+            Box::new(File::open(&path).and_then(ImageFile::new).map_err(unreadable)?)
+        }))
     }
 
     fn remove(&mut self, entries: &[&Entry], _: &Progress) -> Result<(), OperationError> {

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use blixard_core::migration::{Blocker, Mobility};
 
-use super::{Script, fragments, last_line_at};
+use super::{Script, fragments, last_line_at, words};
 use crate::runner::{GUEST_AGENT_SOCKET, Runner, SCRATCH};
 
 /// The oldest major version of QEMU whose write-blocking mirror and migration have been verified.
@@ -144,6 +144,19 @@ impl QemuScript {
         (self.runs_as_text() && !arguments.is_empty()).then(|| self.with_arguments("", &arguments))
     }
 
+    /// Returns the command that runs the script so that it executes the shell command `wrapper`, with QEMU and its
+    /// arguments appended. Returns `None` if the script must run as it is.
+    pub fn through(&self, wrapper: &str) -> Option<Command> {
+        let Script { text, command_at } = &self.script;
+        let qemu = &text[self.program_end - self.program().len()..];
+        self.runs_as_text().then(|| self.with_text(&format!("{}exec {wrapper} {qemu}", &text[..*command_at])))
+    }
+
+    /// Returns QEMU's arguments as far as they show without running the script: variables are not expanded.
+    pub fn literal_arguments(&self) -> Vec<String> {
+        words(&self.script.text[self.program_end..])
+    }
+
     /// Returns the device with the [`SLEEP_PROPERTIES`] of a guest from a disk image, unless the runner sets them itself.
     pub fn sleepless_chipset(&self) -> Option<&'static str> {
         if !self.script.contains(GUEST_AGENT_SOCKET) || SLEEP_PROPERTIES.iter().any(|own| self.script.contains(own)) {
@@ -190,12 +203,17 @@ impl QemuScript {
     fn with_arguments(&self, prelude: &str, arguments: &str) -> Command {
         let Script { text, command_at } = &self.script;
         let program_end = self.program_end;
-        let line = text["#!".len()..].lines().next().unwrap_or_default().trim();
+        let parts = [&text[..*command_at], prelude, &text[*command_at..program_end], arguments, &text[program_end..]];
+        self.with_text(&parts.concat())
+    }
+
+    /// Returns the command that runs `text` in place of the script.
+    fn with_text(&self, text: &str) -> Command {
+        let line = self.script.text["#!".len()..].lines().next().unwrap_or_default().trim();
         // As for the kernel, the rest of the line is a single argument.
         let (interpreter, option) = line.split_once(' ').map_or((line, None), |(one, rest)| (one, Some(rest.trim())));
-        let parts = [&text[..*command_at], prelude, &text[*command_at..program_end], arguments, &text[program_end..]];
         let mut shell = Command::new(interpreter);
-        shell.args(option).arg("-c").arg(parts.concat()).arg(&self.path);
+        shell.args(option).arg("-c").arg(text).arg(&self.path);
         shell
     }
 }

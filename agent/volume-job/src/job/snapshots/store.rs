@@ -129,6 +129,10 @@ impl Store for AllSnapshots<'_> {
         Ok(Some(checksum))
     }
 
+    fn open_in_place(&self, snapshot: Backup<'_>, image: &str) -> Result<Option<Box<dyn Disk + Send>>, OperationError> {
+        self.as_own(snapshot).map_or(Ok(None), |own| self.own.open_in_place(own, image))
+    }
+
     fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError> {
         self.own.remove(entries, progress)
     }

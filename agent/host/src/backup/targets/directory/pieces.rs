@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, fadvise};
 
@@ -15,7 +15,7 @@ use crate::backup::capture::bitmaps::PIECE_BYTES;
 use crate::backup::catalog::BackupMetadata;
 use crate::files::names_in;
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum, ImageHasher};
-use crate::volumes::copy::{CopyError, write_sparse};
+use crate::volumes::copy::{CopyError, Disk, write_sparse};
 use crate::volumes::progress::Progress;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -63,6 +63,50 @@ pub fn checksum(pieces: &Pieces) -> Checksum {
 /// Returns whether these are the pieces that a backup has stored for `image`.
 pub fn is_complete(pieces: &Pieces, metadata: &BackupMetadata, image: &str) -> bool {
     metadata.checksums.get(image) == Some(&checksum(pieces))
+}
+
+/// An image that is read in place. Each piece is checked when it is first needed.
+pub struct PiecedImage {
+    directory: PathBuf,
+    pieces: Pieces,
+    bytes: u64,
+    intact: HashSet<u64>,
+}
+
+impl PiecedImage {
+    pub fn open(directory: PathBuf, bytes: u64) -> io::Result<Self> {
+        Ok(Self { pieces: list(&directory)?, directory, bytes, intact: HashSet::new() })
+    }
+
+    /// Fills `part`, which lies within one piece, from offset `at` of the image.
+    fn read_part(&mut self, at: u64, part: &mut [u8]) -> io::Result<()> {
+        let Some(piece) = self.pieces.get(&(at - at % PIECE_BYTES)) else {
+            part.fill(0);
+            return Ok(());
+        };
+        if !self.intact.contains(&piece.at) {
+            piece.read(&self.directory)?;
+            self.intact.insert(piece.at);
+        }
+        File::open(self.directory.join(piece.name()))?.read_exact_at(part, at - piece.at)
+    }
+}
+
+impl Disk for PiecedImage {
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn read(&mut self, mut at: u64, mut chunk: &mut [u8]) -> io::Result<()> {
+        while !chunk.is_empty() {
+            let in_piece = usize::try_from(PIECE_BYTES - at % PIECE_BYTES).expect("a piece fits into memory");
+            let (part, rest) = chunk.split_at_mut(in_piece.min(chunk.len()));
+            self.read_part(at, part)?;
+            at += part.len() as u64;
+            chunk = rest;
+        }
+        Ok(())
+    }
 }
 
 /// Reads pieces for one job, and remembers the results, which also concern the backups that share them.
@@ -138,5 +182,30 @@ impl Reader {
         progress.advance(bytes.saturating_sub(done))?;
         target.set_len(bytes).and_then(|()| target.sync_all()).map_err(CopyError::Write)?;
         Ok(hasher.finish(bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_is_read_in_place_across_pieces_and_holes_unless_a_piece_is_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = [(0, 1), (2, 3)].map(|(number, byte)| {
+            let data = vec![byte; PIECE_BYTES.try_into().unwrap()];
+            let path = directory.path().join(Piece { at: number * PIECE_BYTES, hash: blake3::hash(&data) }.name());
+            fs::write(&path, data).unwrap();
+            path
+        });
+        let open = || PiecedImage::open(directory.path().to_owned(), 3 * PIECE_BYTES).unwrap();
+        let mut chunk = [9; 4];
+        for (at, expected) in [(PIECE_BYTES - 2, [1, 1, 0, 0]), (2 * PIECE_BYTES - 1, [0, 3, 3, 3])] {
+            open().read(at, &mut chunk).unwrap();
+            assert_eq!(chunk, expected);
+        }
+        File::options().write(true).open(&paths[1]).unwrap().write_all_at(&[4], 4096).unwrap();
+        open().read(0, &mut chunk).unwrap();
+        assert!(open().read(2 * PIECE_BYTES, &mut chunk).unwrap_err().to_string().contains("checksum"));
     }
 }

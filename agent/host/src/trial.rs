@@ -1,0 +1,150 @@
+//! Trials: test copies of an instance, which boot beside it and can affect nothing.
+//!
+//! ```text
+//!   volume job                               blixard-trial@NAME.service, with its own network namespace
+//!     View ──▶ DiskServer ◀──── NBD ───────    QEMU, which writes to temporary overlays
+//!     Trial ◀──── job.sock: Plan, Reports ─▶   sandbox: starts the runner, and runs its readiness check
+//!   agent ─────── attach.sock ─────────────▶   the guest's ports and its console
+//! ```
+//!
+//! The unit isolates the copy: it has no link to the host's network, and can write only to its own directory. It ends when
+//! its connection to the job closes. `docs/design/test-copies.md` has the reasons.
+
+mod attach;
+mod directory;
+mod disk_server;
+mod hypervisor;
+pub mod isolation;
+mod network;
+mod protocol;
+pub mod sandbox;
+mod verdict;
+pub mod view;
+
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use blixard_core::command::SavedFiles;
+use blixard_sys::program::run_tool;
+
+pub use attach::{attach, login_key};
+pub use directory::{TrialDir, TrialName};
+use disk_server::DiskServer;
+pub use protocol::{Failure, Report, System};
+use protocol::{JOB_SOCKET, Plan};
+use view::View;
+
+use crate::account::{AccountError, AccountIds, KVM_GROUP};
+use crate::run_dir::Account;
+use crate::runner::Runner;
+
+#[derive(Debug, thiserror::Error)]
+pub enum TrialError {
+    #[error(transparent)]
+    Account(#[from] AccountError),
+    #[error("cannot create the files of the copy")]
+    Files(#[source] io::Error),
+    #[error("cannot start the unit of the copy\nhint: see `journalctl -u {unit}` on its host")]
+    Start { unit: String, source: io::Error },
+    #[error("the unit of the copy has exited\nhint: see `journalctl -u {unit}` on its host")]
+    Exited { unit: String },
+    #[error("cannot remove the copy")]
+    Remove(#[source] io::Error),
+}
+
+/// One boot of a copy. Dropping it kills the copy, and deletes all that it has written.
+pub struct Trial<'a> {
+    directory: &'a TrialDir,
+    reports: Option<Receiver<Report>>,
+    /// Stops after the hypervisor.
+    disks: Option<DiskServer>,
+}
+
+impl<'a> Trial<'a> {
+    /// Boots `system` on the disks of `view`.
+    ///
+    /// # Errors
+    /// `Account`, `Files`, `Start`.
+    pub fn start(
+        directory: &'a TrialDir,
+        system: &System,
+        view: &View,
+        account: &Account,
+        saved_files: Option<SavedFiles>,
+    ) -> Result<Self, TrialError> {
+        let owner = AccountIds::lookup(account, Some(KVM_GROUP))?;
+        let mut trial = Self { directory, reports: None, disks: None };
+        directory.create(&owner).map_err(TrialError::Files)?;
+        let exports = view.exports(&Runner::of(&system.unit.runner));
+        let stand_ins = exports.iter().map(|export| directory.create_stand_in(&export.image, export.bytes, &owner));
+        let stand_ins = stand_ins.collect::<io::Result<_>>().map_err(TrialError::Files)?;
+        let listener = directory.listen_for_disks(&owner).map_err(TrialError::Files)?;
+        trial.disks = Some(DiskServer::start(listener, exports).map_err(TrialError::Files)?);
+        let plan = Plan {
+            system: system.clone(),
+            account: account.clone(),
+            work_dir: directory.work_dir(),
+            stand_ins,
+            saved_files,
+        };
+        let sandbox = start_unit(directory, &plan);
+        let sandbox = sandbox.map_err(|source| TrialError::Start { unit: directory.unit(), source })?;
+        trial.reports = Some(read_reports(sandbox));
+        Ok(trial)
+    }
+
+    /// Returns the sandbox's next report, or `None` if there is none within `timeout`.
+    ///
+    /// # Errors
+    /// `Exited`.
+    pub fn next_report(&self, timeout: Duration) -> Result<Option<Report>, TrialError> {
+        match self.reports.as_ref().expect("the trial has started").recv_timeout(timeout) {
+            Ok(report) => Ok(Some(report)),
+            Err(RecvTimeoutError::Timeout) => Ok(None),
+            Err(RecvTimeoutError::Disconnected) => Err(TrialError::Exited { unit: self.directory.unit() }),
+        }
+    }
+}
+
+impl Drop for Trial<'_> {
+    fn drop(&mut self) {
+        // The job calls `remove` again before it ends, and reports an error then.
+        _ = remove(self.directory);
+    }
+}
+
+/// Kills a copy if it is running, and deletes its files.
+///
+/// # Errors
+/// `Remove`.
+pub fn remove(directory: &TrialDir) -> Result<(), TrialError> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let stopped = run_tool(Command::new("systemctl").args(["stop", &directory.unit()]), "");
+    stopped.and_then(|_| directory.remove()).map_err(TrialError::Remove)
+}
+
+/// Starts the sandbox, and sends it the plan.
+fn start_unit(directory: &TrialDir, plan: &Plan) -> io::Result<UnixStream> {
+    let listener = directory::listen(directory.run_path(), JOB_SOCKET)?;
+    run_tool(Command::new("systemctl").args(["start", &directory.unit()]), "")?;
+    // The unit counts as started only once it has connected.
+    listener.set_nonblocking(true)?;
+    let (mut sandbox, _) = listener.accept()?;
+    sandbox.write_all(&protocol::line(plan))?;
+    Ok(sandbox)
+}
+
+fn read_reports(sandbox: UnixStream) -> Receiver<Report> {
+    let (sender, reports) = mpsc::sync_channel(1);
+    thread::spawn(move || {
+        let lines = BufReader::new(sandbox).lines().map_while(Result::ok);
+        lines.map_while(|line| serde_json::from_str(&line).ok()).try_for_each(|report| sender.send(report))
+    });
+    reports
+}

@@ -1,0 +1,61 @@
+//! Starts the runner of a copy, with what the launcher gives to that of an instance.
+
+use std::error::Error;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use tokio::process::Child;
+use tokio::runtime::Handle;
+
+use super::directory::listen;
+use super::isolation::{self, Obstacle, Substitutes};
+use super::protocol::Plan;
+use crate::account::AccountIds;
+use crate::guest::{cloud_init, credentials, login, saved_files};
+use crate::import::seed;
+use crate::runner::Runner;
+use crate::shell::quoted;
+
+/// Why a runner cannot start. The launcher would fail to start an instance for the same reason.
+pub type StartError = Box<dyn Error + Send + Sync>;
+
+/// Starts the runner as the VM user, with pipes for its console and its messages. Must be called in a Tokio runtime.
+pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Result<Child, StartError> {
+    let unit = &plan.system.unit;
+    let runner = &Runner::of(&unit.runner);
+    let work_dir = &plan.work_dir;
+    owner.join_groups()?;
+    seed::create_missing(runner, work_dir, owner)?;
+    let wrapper = format!("{} gate isolate --", quoted(&std::env::current_exe()?.to_string_lossy()));
+    let mut command = runner.qemu_script().and_then(|script| script.through(&wrapper)).ok_or(Obstacle::Runner)?;
+    let runtime = Handle::current();
+    owner.run_as(|| {
+        let substitutes = Substitutes { stand_ins: plan.stand_ins.clone(), shares: serve_shares(runner, plan)? };
+        credentials::install(work_dir, credentials::read(runner, unit)?)?;
+        cloud_init::install(runner, unit, work_dir)?;
+        saved_files::install(runner, work_dir, unit.generation, None, plan.saved_files.clone())?;
+        login::install(work_dir, Ok(public_key))?;
+        command.current_dir(work_dir).env("TMPDIR", work_dir).env_remove("NOTIFY_SOCKET");
+        command.env(isolation::VARIABLE, serde_json::to_string(&substitutes)?);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let _context = runtime.enter();
+        Ok(tokio::process::Command::from(command).spawn()?)
+    })?
+}
+
+/// Starts a daemon for each share, which ends with the unit. Returns the sockets for [`Substitutes::shares`].
+fn serve_shares(runner: &Runner, plan: &Plan) -> io::Result<Vec<(PathBuf, String)>> {
+    let mut sockets = Vec::new();
+    for (number, share) in runner.virtiofs_shares().into_iter().enumerate() {
+        let Some(daemon) = isolation::share_daemon(runner, &share) else { continue };
+        let socket = format!(".share-{number}");
+        let listener = OwnedFd::from(listen(&plan.work_dir, &socket)?);
+        // The daemon of the store expects its socket as descriptor 3, and that of a directory as descriptor 0.
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", r#"exec "$0" 3<&0"#]).arg(daemon).env_remove("NOTIFY_SOCKET").stdin(listener).spawn()?;
+        sockets.push((share.socket, socket));
+    }
+    Ok(sockets)
+}

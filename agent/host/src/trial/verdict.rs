@@ -1,0 +1,82 @@
+//! Decides from a series of readiness checks whether a copy is ready.
+//!
+//! A service may start, and only then fail on its data. So a single passed check is not enough.
+
+use std::time::Duration;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CheckResult {
+    Passed,
+    /// The guest may still be booting.
+    Failed,
+    /// The guest has booted, and reports a fault.
+    Broken,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    Ready,
+    Unready,
+}
+
+/// All times count from the start of the copy.
+pub struct Judge {
+    /// How long the check must keep passing.
+    settle: Duration,
+    /// From this time on, a failed check is final.
+    deadline: Duration,
+    has_booted: bool,
+    passing_since: Option<Duration>,
+}
+
+impl Judge {
+    pub const fn new(settle: Duration, start_timeout: Duration) -> Self {
+        Self { settle, deadline: start_timeout, has_booted: false, passing_since: None }
+    }
+
+    /// Records a check that has ended at `now`. Returns `None` if more checks are needed.
+    pub fn record(&mut self, result: CheckResult, now: Duration) -> Option<Verdict> {
+        if result != CheckResult::Failed && !std::mem::replace(&mut self.has_booted, true) {
+            // This leaves time for a service that succeeds after a restart.
+            self.deadline = now + self.settle;
+        }
+        if result == CheckResult::Passed {
+            return (now >= *self.passing_since.get_or_insert(now) + self.settle).then_some(Verdict::Ready);
+        }
+        self.passing_since = None;
+        (now >= self.deadline).then_some(Verdict::Unready)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the verdict on one check per second, which is passed (p), failed (f) or broken (b), and its time.
+    fn verdict(settle_seconds: u64, checks: &str) -> Option<(usize, Verdict)> {
+        let mut judge = Judge::new(Duration::from_secs(settle_seconds), Duration::from_secs(6));
+        checks.chars().enumerate().find_map(|(second, check)| {
+            let result = match check {
+                'p' => CheckResult::Passed,
+                'f' => CheckResult::Failed,
+                _ => CheckResult::Broken,
+            };
+            Some((second, judge.record(result, Duration::from_secs(second as u64))?))
+        })
+    }
+
+    #[test]
+    fn a_copy_must_stay_ready() {
+        assert_eq!(verdict(3, "ffpppp"), Some((5, Verdict::Ready)));
+        assert_eq!(verdict(3, "ffppfffff"), Some((5, Verdict::Unready)), "it fails soon after its start");
+        assert_eq!(verdict(3, "pfpfpfpfpf"), Some((3, Verdict::Unready)), "it is in a crash loop");
+        assert_eq!(verdict(3, "bbpppp"), Some((5, Verdict::Ready)), "a restart has helped");
+    }
+
+    #[test]
+    fn only_a_copy_that_has_not_booted_gets_its_whole_start_timeout() {
+        assert_eq!(verdict(3, "fffffff"), Some((6, Verdict::Unready)));
+        assert_eq!(verdict(3, "fffffpfpppp"), Some((10, Verdict::Ready)));
+        assert_eq!([verdict(0, "fb"), verdict(0, "fp")], [Some((1, Verdict::Unready)), Some((1, Verdict::Ready))]);
+    }
+}

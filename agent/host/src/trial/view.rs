@@ -1,0 +1,194 @@
+//! The disks from which a copy boots, as they were at one point in time. Nothing is copied that can be read in place.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use blixard_core::types::InstanceId;
+use rustix::process::Pid;
+
+use super::disk_server::Export;
+use crate::backup::capture::open_images;
+use crate::backup::capture::qemu_snapshot::{Priority, Snapshot};
+use crate::backup::catalog::Backup;
+use crate::backup::error::OperationError;
+use crate::backup::guest::{Guest, RunState};
+use crate::backup::targets::Store;
+use crate::fence::processes_of;
+use crate::files::space::ensure_free;
+use crate::files::{FileIdentity, anonymous_file};
+use crate::process::oldest;
+use crate::runner::Runner;
+use crate::runner::declared_volumes::{DeclaredVolume, find};
+use crate::volumes::VolumeDir;
+use crate::volumes::claim::PreemptibleClaim;
+use crate::volumes::copy::{Disk, ImageFile};
+use crate::volumes::progress::{Progress, Step};
+
+#[derive(Debug, thiserror::Error)]
+pub enum ViewError {
+    #[error("the original is paused, starting or not run by QEMU\nhint: try again once it runs, or use a snapshot")]
+    NoMonitor,
+    #[error(transparent)]
+    Operation(#[from] OperationError),
+}
+
+/// Why a view cannot be used any longer.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ViewLost {
+    #[error("a backup, snapshot, restore or move needs the volumes of the original")]
+    Preempted,
+    #[error("the original has stopped, restarted or moved")]
+    Stopped,
+    #[error("the original has started")]
+    Started,
+    #[error("the volumes of the original have moved or were replaced")]
+    Replaced,
+    #[error("cannot read {image}: {cause}")]
+    Unreadable { image: String, cause: String },
+}
+
+pub struct View {
+    disks: BTreeMap<String, SizedDisk>,
+    /// The first read that has failed.
+    fault: Arc<OnceLock<ViewLost>>,
+    original: Option<Original>,
+}
+
+struct SizedDisk {
+    bytes: u64,
+    disk: Arc<Mutex<Box<dyn Disk + Send>>>,
+}
+
+/// The instance whose present data a view shows.
+struct Original {
+    instance: InstanceId,
+    hypervisor: Option<Pid>,
+    images: Vec<(PathBuf, Option<FileIdentity>)>,
+    /// Dropped before the claim, because the next holder of that may take a snapshot of its own.
+    snapshot: Option<Snapshot>,
+    claim: Option<PreemptibleClaim>,
+}
+
+impl View {
+    fn new(disks: BTreeMap<String, Box<dyn Disk + Send>>, original: Option<Original>) -> Self {
+        let sized = |disk: Box<dyn Disk + Send>| SizedDisk { bytes: disk.bytes(), disk: Arc::new(Mutex::new(disk)) };
+        let disks = disks.into_iter().map(|(image, disk)| (image, sized(disk))).collect();
+        Self { disks, fault: Arc::default(), original }
+    }
+
+    /// Returns a view of `images`, which are the instance's volumes on this host. Its guest is never paused or frozen, so
+    /// the view is as consistent as a disk after a power cut.
+    ///
+    /// # Errors
+    /// Another operation uses the volumes, or the hypervisor cannot preserve them.
+    pub fn of_present(
+        volumes: &VolumeDir,
+        instance: &InstanceId,
+        images: &BTreeSet<String>,
+        guest: &dyn Guest,
+    ) -> Result<Self, ViewError> {
+        let directory = volumes.path(&instance.to_string());
+        let claim = (!images.is_empty()).then(|| volumes.claim_preemptibly(instance));
+        let claim = claim.transpose().map_err(OperationError::from)?;
+        let paths = images.iter().map(|image| directory.join(image));
+        let mut original = Original {
+            instance: instance.clone(),
+            hypervisor: oldest(&processes_of(instance)),
+            images: paths.map(|path| (path.clone(), FileIdentity::of(&path))).collect(),
+            snapshot: None,
+            claim,
+        };
+        let files = open_images(&directory, images, guest)?;
+        match guest.state() {
+            _ if images.is_empty() => {}
+            RunState::Stopped => {}
+            RunState::Running { qmp_socket: Some(socket) } => {
+                let images = Vec::from_iter(images.clone());
+                let taken = Snapshot::take(&directory, &socket, &images, None, Priority::Guest);
+                original.snapshot = Some(taken.map_err(OperationError::from)?);
+            }
+            RunState::Paused | RunState::Running { qmp_socket: None } => return Err(ViewError::NoMonitor),
+        }
+        let mut disks = BTreeMap::new();
+        for (image, file) in files {
+            let exported = original.snapshot.as_ref().map(|snapshot| snapshot.open(&image));
+            let disk: Box<dyn Disk + Send> = match exported.transpose().map_err(OperationError::from)?.flatten() {
+                Some(exported) => Box::new(exported),
+                None => Box::new(ImageFile::new(file).map_err(OperationError::reading(&image))?),
+            };
+            disks.insert(image, disk);
+        }
+        Ok(Self::new(disks, Some(original)))
+    }
+
+    /// Returns a view of a backup or snapshot. If the store cannot be read in place, it is fetched into unnamed files in
+    /// `scratch`, which must leave `reserve_bytes` free.
+    ///
+    /// # Errors
+    /// The backup is damaged or cannot be read, or there is no room for it.
+    pub fn of_backup(
+        store: &dyn Store,
+        backup: Backup<'_>,
+        scratch: &Path,
+        reserve_bytes: u64,
+        progress: &Progress,
+    ) -> Result<Self, OperationError> {
+        if let Some(reason) = store.evident_damage(backup) {
+            return Err(OperationError::Damaged { name: backup.name.to_owned(), reason });
+        }
+        let mut disks = BTreeMap::new();
+        let mut remote = Vec::new();
+        for image in backup.metadata.images.keys() {
+            match store.open_in_place(backup, image)? {
+                Some(disk) => drop(disks.insert(image.clone(), disk)),
+                None => remote.push(image),
+            }
+        }
+        if !remote.is_empty() {
+            ensure_free(scratch, store.space_needed(backup, scratch).saturating_add(reserve_bytes))?;
+            progress.begin(Step::Copying, remote.iter().map(|image| backup.metadata.images[*image]).sum());
+        }
+        for image in remote {
+            let file = anonymous_file(scratch).map_err(OperationError::writing(scratch))?;
+            store.read(backup, image, Some(&file), progress)?;
+            disks.insert(image.clone(), Box::new(ImageFile::new(file).map_err(OperationError::reading(image))?));
+        }
+        Ok(Self::new(disks, None))
+    }
+
+    /// # Errors
+    /// Returns why the copy must end. What it has shown since the last successful call proves nothing.
+    pub fn check(&self) -> Result<(), ViewLost> {
+        self.original.as_ref().map_or(Ok(()), Original::check)?;
+        self.fault.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Returns the disks for `runner`, each grown as the launcher would grow it.
+    pub(super) fn exports(&self, runner: &Runner) -> Vec<Export> {
+        let declared = runner.declared_volumes().unwrap_or_default();
+        let export = |(image, SizedDisk { bytes, disk }): (&String, &SizedDisk)| {
+            let wanted =
+                find(&declared, image).filter(|volume| volume.is_growable()).and_then(DeclaredVolume::size_bytes);
+            let bytes = wanted.unwrap_or_default().max(*bytes);
+            Export { image: image.clone(), bytes, disk: Arc::clone(disk), fault: Arc::clone(&self.fault) }
+        };
+        self.disks.iter().map(export).collect()
+    }
+}
+
+impl Original {
+    fn check(&self) -> Result<(), ViewLost> {
+        if self.claim.as_ref().is_some_and(PreemptibleClaim::is_preempted) {
+            return Err(ViewLost::Preempted);
+        }
+        let processes = processes_of(&self.instance);
+        match self.hypervisor {
+            Some(hypervisor) if !processes.contains(&hypervisor) => return Err(ViewLost::Stopped),
+            None if !processes.is_empty() => return Err(ViewLost::Started),
+            _ => {}
+        }
+        let is_in_place = self.images.iter().all(|(path, identity)| FileIdentity::of(path) == *identity);
+        if is_in_place { Ok(()) } else { Err(ViewLost::Replaced) }
+    }
+}

@@ -1,0 +1,169 @@
+//! `blixard plan --rehearse` and `blixard volume verify --boot`: tests that boot copies, one at a time on each host.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_core::untrusted::escape;
+use blixard_proto::api as proto;
+use blixard_proto::state::{JobState, VolumeOperation};
+use futures_util::future::try_join_all;
+use serde_json::{Value, json};
+
+use super::job::{self, TrialJob};
+use crate::commands::volume::meter::Meter;
+use crate::commands::volume::request::Request;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
+use crate::output::json::some;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Unlike 1, neither status can mean that the command itself has failed.
+const EXIT_NOT_RUN: u8 = 3;
+const EXIT_FAILED: u8 = 4;
+
+/// From best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Verdict {
+    Passed,
+    NotRun,
+    Failed,
+}
+
+struct Finished {
+    job: proto::VolumeJob,
+    status: proto::TrialStatus,
+}
+
+impl Finished {
+    fn verdict(&self) -> Verdict {
+        match self.job.state() {
+            Some(JobState::Succeeded) => Verdict::Passed,
+            _ if self.status.has_failed_test => Verdict::Failed,
+            _ => Verdict::NotRun,
+        }
+    }
+
+    fn result(&self) -> &'static str {
+        match self.verdict() {
+            Verdict::Passed => "passed",
+            Verdict::Failed => "failed",
+            Verdict::NotRun if self.job.operation() == Some(VolumeOperation::Rehearse) => "not rehearsed",
+            Verdict::NotRun => "not tested",
+        }
+    }
+
+    fn text(&self) -> String {
+        let proto::VolumeJob { message, hint, .. } = &self.job;
+        let headline = format!("{}: {}: {message}", self.job.instance().unwrap_or_default(), self.result());
+        let log = self.status.log.iter().map(|line| format!("  {line}"));
+        let hint = some(hint).map(|hint| format!("  hint: {hint}"));
+        std::iter::once(headline).chain(log).chain(hint).map(|line| escape(&line) + "\n").collect()
+    }
+
+    fn json(&self) -> Value {
+        json!({
+            "instance": self.job.instance(),
+            "node": self.job.host,
+            "result": self.result().replace(' ', "-"),
+            "message": self.job.message,
+            "hint": some(&self.job.hint),
+            "log": self.status.log,
+        })
+    }
+}
+
+pub struct Results(Vec<Finished>);
+
+impl Results {
+    pub fn json(&self) -> Value {
+        self.0.iter().map(Finished::json).collect()
+    }
+
+    pub fn exit_status(&self) -> ExitCode {
+        match self.0.iter().map(Finished::verdict).max() {
+            None | Some(Verdict::Passed) => ExitCode::SUCCESS,
+            Some(Verdict::NotRun) => ExitCode::from(EXIT_NOT_RUN),
+            Some(Verdict::Failed) => ExitCode::from(EXIT_FAILED),
+        }
+    }
+}
+
+/// Rehearses the VMs that `manifest` changes, and prints each result.
+pub async fn rehearse(manifest: Vec<u8>, options: &WriteOptions) -> Result<Results, CliError> {
+    let request = proto::PlanTrialsRequest { instance: String::new(), manifest };
+    let jobs = job::plan(request, VolumeOperation::Rehearse, options).await?;
+    let names: Vec<_> = jobs.iter().map(|(request, _)| request.spec.instance.as_str()).collect();
+    options.output.print_progress(&match names[..] {
+        [] => "\nNothing to rehearse: no existing VM gets another system or readiness check.\n".to_owned(),
+        _ => format!("\nRehearsing {}\n", names.join(", ")),
+    })?;
+    run(jobs.into_iter().map(|(request, trial)| (request, Ok(trial))).collect(), options).await
+}
+
+/// Boots the backups that these jobs would verify.
+pub async fn boot_backups(requests: Vec<Request>, options: &WriteOptions) -> CliResult {
+    let mut jobs = Vec::new();
+    for mut request in requests {
+        request.spec.operation = VolumeOperation::BootBackup.to_string();
+        let trial = job::plan_one(&request.spec.instance, options).await.map(|(_, trial)| trial);
+        jobs.push((request, trial));
+    }
+    let results = run(jobs, options).await?;
+    let passed = results.0.iter().filter(|finished| finished.verdict() == Verdict::Passed).count();
+    let summary = format!("{passed} of {} backups have passed", results.0.len());
+    options.output.print_result(&summary, || json!({ "tests": results.json() }))?;
+    Ok(results.exit_status())
+}
+
+async fn run(
+    jobs: Vec<(Request, Result<proto::TrialSpec, CliError>)>,
+    options: &WriteOptions,
+) -> Result<Results, CliError> {
+    let mut by_host = BTreeMap::<_, Vec<_>>::new();
+    for job in jobs {
+        by_host.entry(job.0.host.clone()).or_default().push(job);
+    }
+    let meter = RefCell::new(Meter::default());
+    let run_in_turn = async |jobs: Vec<(Request, Result<_, CliError>)>| {
+        let mut results = Vec::new();
+        for (request, trial) in jobs {
+            let mut copy = match trial {
+                Ok(trial) => TrialJob::start(options.path(), request, trial).await,
+                Err(error) => TrialJob::refused(options.path(), request, &error),
+            };
+            while !copy.job.is_finished() {
+                meter.borrow_mut().show(&copy.progress());
+                tokio::time::sleep(POLL_INTERVAL).await;
+                copy.renew().await;
+            }
+            let finished = Finished { job: copy.job, status: copy.status };
+            meter.borrow_mut().erase();
+            options.output.print_progress(&finished.text())?;
+            results.push(finished);
+        }
+        Ok::<_, CliError>(results)
+    };
+    Ok(Results(try_join_all(by_host.into_values().map(run_in_turn)).await?.into_iter().flatten().collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_job_that_has_succeeded_has_passed_and_the_worst_result_is_the_exit_status() {
+        let finished = |state: &str, has_failed_test| Finished {
+            job: proto::VolumeJob { state: state.to_owned(), ..<_>::default() },
+            status: proto::TrialStatus { has_failed_test, readiness: "ready".to_owned(), ..<_>::default() },
+        };
+        for state in ["failed", "cancelled", "of a later release", ""] {
+            let results = Results(vec![finished("succeeded", false), finished(state, false)]);
+            assert_eq!(results.exit_status(), ExitCode::from(EXIT_NOT_RUN), "{state}");
+        }
+        let results = Results(vec![finished("failed", true), finished("failed", false)]);
+        assert_eq!(results.exit_status(), ExitCode::from(EXIT_FAILED));
+        assert_eq!(Results(vec![finished("succeeded", false)]).exit_status(), ExitCode::SUCCESS);
+    }
+}

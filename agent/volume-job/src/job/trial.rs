@@ -1,0 +1,173 @@
+//! The jobs that boot a test copy: for a user to work in, to rehearse an update, or to test a backup.
+//!
+//! A test passes if its job succeeds. It has failed only if the job says so; any other error proves nothing.
+
+mod boot;
+mod boot_test;
+
+use std::time::Duration;
+
+use blixard_core::unit::VmUnit;
+use blixard_host::backup::catalog::{Backup, Catalog};
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::guest::{Guest as _, RunState};
+use blixard_host::runner::Runner;
+use blixard_host::trial::view::View;
+use blixard_host::trial::{self, Failure, System, TrialDir, TrialName, isolation};
+use blixard_host::volumes::VolumesError;
+use blixard_proto::api as proto;
+use blixard_proto::state::VolumeOperation;
+use blixard_sys::ErrorText;
+
+use super::backups::Target;
+use super::{Job, JobError, Outcome};
+use crate::error::CopyError;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// A system, and the memory that its copy needs.
+struct Candidate {
+    system: System,
+    memory_mib: u64,
+}
+
+impl Job {
+    pub(super) fn run_trial(&self, operation: VolumeOperation) -> Result<Outcome, JobError> {
+        let spec = self.recorder.record().trial.clone().ok_or(JobError::Unsupported)?;
+        let mut candidate = self.candidate(&spec, spec.system.as_ref())?;
+        if operation.is_interactive() {
+            candidate.system.settle = Duration::ZERO;
+        } else if candidate.system.unit.ready.is_none() {
+            return Err(CopyError::NoCheck.into());
+        }
+        self.ensure_room(&candidate)?;
+        let result = match operation {
+            VolumeOperation::Rehearse => self.rehearse(&spec, &candidate),
+            VolumeOperation::BootBackup => self.test_backup(&spec, &candidate),
+            _ => self.try_copy(operation, &spec, &candidate),
+        };
+        trial::remove(&self.trial_dir()).map_err(CopyError::from)?;
+        result
+    }
+
+    /// Removes what a killed job has left.
+    pub(super) fn recover_trial(&self) -> Result<Outcome, JobError> {
+        trial::remove(&self.trial_dir()).map_err(CopyError::from)?;
+        if self.recorder.record().has_viewed_original {
+            let _claim = self.wait_for_claim(Duration::MAX)?;
+            self.operation().clean_up()?;
+        }
+        Err(JobError::Killed)
+    }
+
+    fn trial_dir(&self) -> TrialDir {
+        let name = TrialName { instance: self.instance.clone(), job: self.recorder.record().job.id.clone() };
+        TrialDir::new(&self.run_dir, &self.volumes, name)
+    }
+
+    /// Decodes one of the systems in `spec`, and checks that it can be isolated.
+    fn candidate(&self, spec: &proto::TrialSpec, system: Option<&proto::TrialSystem>) -> Result<Candidate, JobError> {
+        let decode = |system: &proto::TrialSystem| {
+            let unit: VmUnit = serde_json::from_slice(&system.unit).ok()?;
+            let unit = VmUnit { instance: self.instance.clone(), runner: system.runner.parse().ok()?, ..unit };
+            let known_addresses = spec.addresses.iter().filter_map(|ip| ip.parse().ok()).collect();
+            let settle = Duration::from_secs(system.settle_seconds);
+            Some(Candidate { system: System { unit, known_addresses, settle }, memory_mib: system.memory_mib })
+        };
+        let candidate = system.and_then(decode).ok_or(JobError::Unsupported)?;
+        isolation::check(&Runner::of(&candidate.system.unit.runner)).map_err(CopyError::from)?;
+        Ok(candidate)
+    }
+
+    /// Runs a copy until its command or anything else ends it.
+    fn try_copy(
+        &self,
+        operation: VolumeOperation,
+        spec: &proto::TrialSpec,
+        candidate: &Candidate,
+    ) -> Result<Outcome, JobError> {
+        let view = if operation == VolumeOperation::Try {
+            self.volumes.verify(&self.instance, &Runner::of(&candidate.system.unit.runner))?;
+            self.view_of_present(spec)?
+        } else {
+            let target =
+                if operation == VolumeOperation::TryBackup { self.target()? } else { self.rollback_source()?.0 };
+            let catalog = target.store.catalog(&self.progress)?;
+            self.view_of_backup(&target, &catalog, target.operation.choose(&catalog, self.name())?)?
+        };
+        let timeout = Some(spec.timeout_seconds).filter(|seconds| *seconds > 0).map(Duration::from_secs);
+        Err(self.keep_running(candidate, &view, timeout.unwrap_or(DEFAULT_TIMEOUT)))
+    }
+
+    fn rehearse(&self, spec: &proto::TrialSpec, next: &Candidate) -> Result<Outcome, JobError> {
+        let view = self.view_of_present(spec)?;
+        match self.volumes.verify(&self.instance, &Runner::of(&next.system.unit.runner)) {
+            // The launcher would refuse the start. The copy would get an empty volume instead, and pass.
+            Err(error @ (VolumesError::Renamed { .. } | VolumesError::Missing { .. })) => {
+                return Err(self.fail_test(Failure { reason: ErrorText::of(&error).message, ..Failure::default() }));
+            }
+            verified => drop(verified?),
+        }
+        let Err(failure) = self.test(next, &view)? else {
+            return Ok(Outcome {
+                message: "the new system is ready with the present data".to_owned(),
+                ..<_>::default()
+            });
+        };
+        let control = self.candidate(spec, spec.control.as_ref()).and_then(|current| self.test(&current, &view));
+        Err(self.fail_test(self.confirm(failure, control)?))
+    }
+
+    /// Returns `failure`, unless the test of the instance as it runs now has failed in the same way.
+    fn confirm(&self, failure: Failure, control: Result<Result<(), Failure>, JobError>) -> Result<Failure, JobError> {
+        match control {
+            Ok(Err(control)) if failure.is_explained_by(&control) => {
+                self.update_status(|status| status.log = control.log)?;
+                Err(CopyError::ControlFailed(control.reason).into())
+            }
+            Ok(_) => Ok(failure),
+            Err(error) if error.is_cancellation() => Err(error),
+            // The failure has been seen, and must not pass for a test that has not run.
+            Err(error) => {
+                let cause = ErrorText::of(&error).message;
+                Ok(Failure { reason: format!("{}; the control was not booted: {cause}", failure.reason), ..failure })
+            }
+        }
+    }
+
+    /// Records that the test has failed, and returns the job's error.
+    fn fail_test(&self, Failure { reason, log, .. }: Failure) -> JobError {
+        let recorded = self.update_status(|status| {
+            status.has_failed_test = true;
+            status.log = log;
+        });
+        recorded.err().unwrap_or_else(|| CopyError::Failed(reason).into())
+    }
+
+    fn update_status(&self, change: impl FnOnce(&mut proto::TrialStatus)) -> Result<(), JobError> {
+        self.recorder.update(|record| change(record.trial_status.get_or_insert_default()))
+    }
+
+    fn view_of_present(&self, spec: &proto::TrialSpec) -> Result<View, JobError> {
+        let images =
+            if spec.has_volumes { self.volumes.disks(&self.instance)?.unwrap_or_default() } else { <_>::default() };
+        // This host may have kept old volumes of an instance that has moved since the job was planned.
+        if spec.has_volumes && (images.is_empty() || self.state() == RunState::Stopped && !self.is_home()) {
+            return Err(CopyError::NoVolumes.into());
+        }
+        self.recorder.update(|record| record.has_viewed_original = spec.has_volumes)?;
+        Ok(View::of_present(&self.volumes, &self.instance, &images, self).map_err(CopyError::from)?)
+    }
+
+    /// Opens a backup or snapshot, and records which one that is.
+    fn view_of_backup(&self, target: &Target<'_>, catalog: &Catalog, backup: Backup<'_>) -> Result<View, JobError> {
+        let verdict = target.operation.known_verdict(&*target.store, catalog.get(backup.name).expect("it was chosen"));
+        if let Some(reason) = verdict.1 {
+            return Err(OperationError::Damaged { name: backup.name.to_owned(), reason }.into());
+        }
+        let described = self.describe(target, vec![verdict]);
+        self.recorder.update(|record| record.job.backups = described)?;
+        let reserve_bytes = 2 * self.disk_reserve()?.bytes;
+        Ok(View::of_backup(&*target.store, backup, self.volumes.root(), reserve_bytes, &self.progress)?)
+    }
+}
