@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 const MIN_FINISHED: usize = 100;
 const MAX_FINISHED: usize = 2000;
 const MIN_RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// How long a test copy outlives its command. This covers a restart of the agent.
+/// How long a test copy outlives its command. A rehearsal or boot test so survives a restart of the agent.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a job must stop.

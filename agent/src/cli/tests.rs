@@ -33,7 +33,7 @@ fn every_command_has_an_example_and_json_output() {
     let has_json = |subcommand: &clap::Command| subcommand.get_arguments().any(|argument| argument.get_id() == "json");
     assert_eq!(
         without(&has_json),
-        ["console", "ssh", "cp", "exec", "agent"],
+        ["console", "ssh", "cp", "exec", "try", "agent"],
         "these print guest output or the agent's log"
     );
 }

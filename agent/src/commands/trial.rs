@@ -21,11 +21,13 @@ use job::TrialJob;
 use super::console::console_of_copy;
 use super::ssh::session::{CopyLogin, Session};
 use super::volume::meter::{Meter, REFRESH_INTERVAL, interrupted};
-use super::volume::request::{Access, Place, Request, only, print_outcome};
+use super::volume::request::{Access, Place, Request, failure, only};
 use crate::client::connect;
 use crate::client::lookup::only_instance;
+use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult};
 use crate::options::{OutputFormat, Socket, WriteOptions};
+use crate::output::error::ErrorReport;
 use crate::output::terminal::control;
 use crate::values::duration;
 
@@ -37,6 +39,8 @@ const EXIT_GRACE: Duration = Duration::from_secs(2);
 const SSH_PORT: u16 = 22;
 /// The exit status of a shell after `SIGINT`.
 const INTERRUPTED: u8 = 130;
+/// The exit status of ssh if it cannot connect, or loses its connection.
+const SSH_FAILED: u8 = 255;
 
 /// The options that select the data of a copy.
 #[derive(Args, Debug)]
@@ -144,19 +148,26 @@ async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Wor
         () = interrupted() => Ok(ExitCode::from(INTERRUPTED)),
     };
     copy.end().await;
-    let is_interrupted = result.as_ref().is_ok_and(|status| *status == ExitCode::from(INTERRUPTED));
+    let has_status = |status: u8| result.as_ref().is_ok_and(|own| *own == ExitCode::from(status));
     match copy.job.state() {
         Some(JobState::Failed) => {}
-        Some(JobState::Cancelled) if !is_interrupted => {}
+        Some(JobState::Cancelled) if !has_status(INTERRUPTED) => {}
+        Some(JobState::Succeeded) if has_status(SSH_FAILED) => {
+            print_lines(["the copy was deleted, with everything that was done in it".to_owned()]);
+            return result;
+        }
         _ => return result,
     }
     // The log of an unready copy has been shown.
     if !copy.status.is_running {
         print_lines(copy.status.log.iter().map(|line| format!("  {line}")));
     }
-    copy.job.backups.clear();
-    copy.job.warnings.clear();
-    print_outcome(&copy.job, OutputFormat::TEXT).map(|_| ExitCode::FAILURE)
+    let mut error = failure(&copy.job);
+    if copy.status.readiness().is_none() {
+        error.message = format!("cannot start a {}: {}", copy.job.title(), error.message);
+    }
+    ErrorReport::new(ErrorCode::Aborted, error).print(OutputFormat::TEXT);
+    Ok(ExitCode::FAILURE)
 }
 
 /// Waits until the copy can be used, and does the work. Returns early if the job ends.

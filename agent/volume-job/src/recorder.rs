@@ -67,7 +67,9 @@ impl Recorder {
                 record.job.state = if is_damaged { JobState::Failed } else { JobState::Succeeded }.to_string();
                 record.job = proto::VolumeJob { progress: None, message, warnings, backups, ..record.job.clone() };
             }
-            Err(error) if error.is_cancellation() => record.fail(JobState::Cancelled, ErrorText::of(&error)),
+            Err(error) if error.is_cancellation() || has_given_way(&record, &error) => {
+                record.fail(JobState::Cancelled, ErrorText::of(&error));
+            }
             Err(error) => record.fail(JobState::Failed, ErrorText::of(&error)),
         }
         // A record that still says "running" makes the agent start a cleanup, which resumes the guest.
@@ -90,6 +92,13 @@ impl Recorder {
     pub(crate) fn publish_progress(&self) -> Result<(), JobError> {
         self.update(|record| record.job.progress = Some(progress_of(self.progress.report())))
     }
+}
+
+/// Returns whether `error` has ended a user's copy that was working, as it must when something else needs its resources.
+fn has_given_way(record: &JobRecord, error: &JobError) -> bool {
+    record.job.operation().is_some_and(VolumeOperation::is_interactive)
+        && record.trial_status.as_ref().is_some_and(|status| status.is_running)
+        && !matches!(error, JobError::Killed)
 }
 
 /// Converts the progress of an operation for the API.

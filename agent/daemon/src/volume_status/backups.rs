@@ -157,10 +157,9 @@ impl Target<'_> {
     /// Reports a verification that could not read the backups. One that has found damage lists them.
     fn failed_verification(&self) -> Option<Problem> {
         let job = last_outcome(&self.jobs, &[VolumeOperation::Verify, VolumeOperation::Backup])?;
-        let is_of_all = job.spec.as_ref().is_some_and(|spec| spec.name.is_empty());
         let is_relevant =
             job.operation() == Some(VolumeOperation::Verify) && self.history.made_in.contains_key(&self.kind);
-        (is_relevant && is_of_all && has_failed(job) && job.backups.is_empty()).then(|| {
+        (is_relevant && !names_a_backup(job) && has_failed(job) && job.backups.is_empty()).then(|| {
             let message = format!("the last verification of the backups of {} failed: {}", self.instance, job.message);
             let hint = hint_of(job, format!("run {} to try again", self.verify_command()));
             self.problem(ProblemCode::BackupFailed, message, hint)
@@ -180,17 +179,18 @@ impl Target<'_> {
             test.failure.as_ref()?
         );
         let hint = format!(
-            "look for the cause with `blixard vm try {} --backup --target {}`; once a new backup is made, run {}",
+            "look for the cause with `blixard vm try {} --backup --target {target}`; once a new backup is made, run {}",
             self.instance,
-            self.kind.as_str(),
-            self.boot_test_command()
+            self.boot_test_command(),
+            target = self.kind.as_str()
         );
         Some(self.problem(ProblemCode::BackupTestFailed, message, hint))
     }
 
-    /// Reports a boot test that has ended without a result, unless one has passed since on another host.
+    /// Reports a boot test of the latest backup that has ended without a result, unless a later test has one.
     fn untested(&self) -> Option<Problem> {
-        let job = last_outcome(&self.jobs, &[VolumeOperation::BootBackup]).filter(|job| has_failed(job))?;
+        let of_latest: Vec<_> = self.jobs.iter().copied().filter(|job| !names_a_backup(job)).collect();
+        let job = last_outcome(&of_latest, &[VolumeOperation::BootBackup]).filter(|job| has_failed(job))?;
         let is_outdated = self.history.boot_tests.get(&self.kind).is_some_and(|test| test.at.0 > job.started_at);
         (!is_outdated).then(|| {
             let message = format!("the backup of {} was not tested: {}", self.instance, job.message);
@@ -213,10 +213,38 @@ fn last_outcome<'a>(jobs: &[&'a VolumeJob], operations: &[VolumeOperation]) -> O
     jobs.iter().copied().filter(has_outcome).rfind(|job| job.operation().is_some_and(|own| operations.contains(&own)))
 }
 
+fn names_a_backup(job: &VolumeJob) -> bool {
+    job.spec.as_ref().is_some_and(|spec| !spec.name.is_empty())
+}
+
 fn has_failed(job: &VolumeJob) -> bool {
     job.state() == Some(JobState::Failed)
 }
 
 fn hint_of(job: &VolumeJob, otherwise: String) -> String {
     if job.hint.is_empty() { otherwise } else { job.hint.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_proto::api::VolumeJobSpec;
+
+    use super::*;
+
+    #[test]
+    fn a_boot_test_of_a_named_backup_neither_raises_nor_clears_the_notice() {
+        let job = |name: &str, state: JobState| {
+            let spec =
+                VolumeJobSpec { name: name.to_owned(), ..VolumeJobSpec::new(VolumeOperation::BootBackup, &"db-0") };
+            VolumeJob { spec: Some(spec), state: state.to_string(), ..VolumeJob::default() }
+        };
+        let is_untested = |jobs: &[VolumeJob]| {
+            let history = &BackupHistory::default();
+            let jobs = jobs.iter().collect();
+            Target { host: "alpha", instance: "db-0", kind: TargetKind::Directory, history, jobs }.untested().is_some()
+        };
+        assert!(!is_untested(&[job("mistyped", JobState::Failed)]));
+        assert!(is_untested(&[job("", JobState::Failed), job("older", JobState::Succeeded)]));
+        assert!(!is_untested(&[job("", JobState::Failed), job("", JobState::Succeeded)]));
+    }
 }

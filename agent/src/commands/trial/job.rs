@@ -72,7 +72,7 @@ impl<'a> TrialJob<'a> {
         };
         unstarted.job = match start.await {
             Ok(job) => job.into_inner(),
-            Err(error) if error.is_unsupported_job() => {
+            Err(error) if error.is_unknown_job() => {
                 failed(unstarted.job, &CliError::OutdatedAgent { what: "boot a test copy on its host" })
             }
             Err(error) => failed(unstarted.job, &error),

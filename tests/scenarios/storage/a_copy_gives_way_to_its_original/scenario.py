@@ -67,9 +67,14 @@ with subtest("a snapshot of the original ends a copy, and so does its time limit
     assert all(part in leftovers() for part in ["blixard-trial@", "\ndb-0.", ".trial\n", "/vms/#"]), leftovers()
     assert "another" in alpha.fail("blixard vm try db 2>&1 < /dev/null")
     alpha.succeed("blixard volume snapshot db", timeout=MAX_WAIT)
-    wait_for_end("needs the volumes of the original")
+    wait_for_end("error: the copy was ended: a backup, snapshot, restore or move needs the volumes of the original")
+    alpha.wait_until_succeeds("blixard events | grep 'test copy of db-0 cancelled'")
     start_copy("--snapshot --timeout 2s")
     wait_for_end("time limit")
+
+with subtest("a missing target is named"):
+    refusal = alpha.fail("blixard vm try db --backup --target restic 2>&1 < /dev/null")
+    assert "cannot start a test copy of db-0: alpha has no restic repository" in refusal, refusal
 
 with subtest("a killed job leaves nothing behind"):
     alpha.succeed(f"systemctl kill --signal KILL {start_copy()}")
