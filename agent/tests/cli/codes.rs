@@ -17,7 +17,7 @@ fn json_error(arguments: &[&str], status: i32) -> Value {
 fn the_docs_list_exactly_the_problem_codes_with_their_severities() {
     let page =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/troubleshooting.md")).unwrap();
-    let (_, table) = page.split_once("| code | severity | cause | next step |\n").unwrap();
+    let (_, table) = page.split_once("| code | severity | meaning |\n").unwrap();
     let rows = table.lines().skip(1).map_while(|line| line.strip_prefix("| "));
     let documented: Vec<_> = rows.map(|row| row.split(" | ").take(2).collect::<Vec<_>>().join(" ")).collect();
     let codes = ProblemCode::ALL.iter().map(|code| format!("`{}` {}", code.as_str(), code.severity().as_str()));
