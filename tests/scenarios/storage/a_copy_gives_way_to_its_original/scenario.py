@@ -6,7 +6,10 @@ VOLUMES = "/var/lib/blixard/vms"
 # The guest is a boot sector that overwrites another block of its disk at each timer tick; see a_guest_waits_out_a_full_disk.
 CODE = bytes.fromhex("31c0 8ed8 fb 668306287c08 be207c b80043 b280 cd13 f4 ebed")
 BOOT_SECTOR = (CODE.ljust(32, b"\0") + bytes.fromhex("1000 0100 007c 0000")).ljust(510, b"\0") + b"\x55\xaa"
-QEMU = "exec /usr/bin/qemu-system-x86_64 -accel tcg,tb-size=8 -m 16 -nodefaults -display none -qmp unix:db.sock,server,nowait"
+QEMU = (
+    "exec /usr/bin/qemu-system-x86_64 -accel tcg,tb-size=8 -m 16 -nodefaults -display none"
+    " -qmp unix:db.sock,server,nowait"
+)
 RUN = (
     f"[ -e data.img ] || /usr/bin/cp /srv/seed.img data.img\n{QEMU}"
     " -drive id=vda,format=raw,file=data.img,if=none -device virtio-blk-pci,drive=vda"
