@@ -152,7 +152,7 @@ async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Wor
     match copy.job.state() {
         Some(JobState::Failed) => {}
         Some(JobState::Cancelled) if !has_status(INTERRUPTED) => {}
-        Some(JobState::Succeeded) if has_status(SSH_FAILED) => {
+        Some(JobState::Succeeded) if has_status(SSH_FAILED) || !matches!(work, Work::Program(..)) => {
             print_lines(["the copy was deleted, with everything that was done in it".to_owned()]);
             return result;
         }

@@ -255,6 +255,8 @@ pub enum CopyError {
          blixard.ignoredUnits in its guest"
     )]
     ControlFailed(String),
+    #[error("{reason}; the control was not booted: {cause}")]
+    NoControl { reason: String, cause: String },
     #[error(transparent)]
     Trial(#[from] TrialError),
     #[error(transparent)]
@@ -268,6 +270,14 @@ impl From<VolumesError> for JobError {
 }
 
 impl JobError {
+    /// Returns whether a test copy could not read the backup from which it boots.
+    pub(crate) const fn is_damaged_backup(&self) -> bool {
+        matches!(
+            self,
+            Self::Operation(OperationError::Damaged { .. }) | Self::Copy(CopyError::Lost(ViewLost::Unreadable { .. }))
+        )
+    }
+
     pub fn is_cancellation(&self) -> bool {
         matches!(self, Self::Operation(OperationError::Cancelled(_)) | Self::HandedOver { .. })
     }

@@ -14,7 +14,7 @@ use crate::backup::catalog::Backup;
 use crate::backup::error::OperationError;
 use crate::backup::guest::{Guest, RunState};
 use crate::backup::targets::Store;
-use crate::fence::processes_of;
+use crate::fence::{is_suspended, processes_of};
 use crate::files::space::ensure_free;
 use crate::files::{FileIdentity, anonymous_file};
 use crate::process::oldest;
@@ -40,6 +40,8 @@ pub enum ViewLost {
     Preempted,
     #[error("the original has stopped, restarted or moved")]
     Stopped,
+    #[error("the original was suspended, because its host had no lease")]
+    Suspended,
     #[error("the original has started")]
     Started,
     #[error("the volumes of the original have moved or were replaced")]
@@ -181,6 +183,10 @@ impl Original {
     fn check(&self) -> Result<(), ViewLost> {
         if self.claim.as_ref().is_some_and(PreemptibleClaim::is_preempted) {
             return Err(ViewLost::Preempted);
+        }
+        // Its hypervisor serves the copy's reads, so the copy would hang and fail its test.
+        if self.snapshot.is_some() && is_suspended(&self.instance) {
+            return Err(ViewLost::Suspended);
         }
         let processes = processes_of(&self.instance);
         match self.hypervisor {

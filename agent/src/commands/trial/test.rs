@@ -1,7 +1,8 @@
 //! `blixard plan --rehearse` and `blixard volume verify --boot`: tests that boot copies, one at a time on each host.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use super::job::{self, TrialJob};
-use crate::commands::volume::meter::Meter;
+use crate::commands::volume::meter::{Meter, interrupted};
 use crate::commands::volume::request::Request;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
@@ -55,11 +56,12 @@ impl Finished {
     }
 
     fn text(&self) -> String {
-        let proto::VolumeJob { message, hint, .. } = &self.job;
+        let proto::VolumeJob { message, hint, warnings, .. } = &self.job;
         let headline = format!("{}: {}: {message}", self.job.instance().unwrap_or_default(), self.result());
         let log = self.status.log.iter().map(|line| format!("  {line}"));
         let hint = some(hint).map(|hint| format!("  hint: {hint}"));
-        std::iter::once(headline).chain(log).chain(hint).map(|line| escape(&line) + "\n").collect()
+        let warnings = warnings.iter().map(|warning| format!("  warning: {warning}"));
+        std::iter::once(headline).chain(log).chain(warnings).chain(hint).map(|line| escape(&line) + "\n").collect()
     }
 
     fn json(&self) -> Value {
@@ -126,18 +128,20 @@ async fn run(
         by_host.entry(job.0.host.clone()).or_default().push(job);
     }
     let meter = RefCell::new(Meter::default());
+    let is_interrupted = Cell::new(false);
     let run_in_turn = async |jobs: Vec<(Request, Result<_, CliError>)>| {
         let mut results = Vec::new();
-        for (request, trial) in jobs {
+        for (request, trial) in jobs.into_iter().take_while(|_| !is_interrupted.get()) {
             let mut copy = match trial {
                 Ok(trial) => TrialJob::start(options.path(), request, trial).await,
                 Err(error) => TrialJob::refused(options.path(), request, &error),
             };
-            while !copy.job.is_finished() {
+            while !copy.job.is_finished() && !is_interrupted.get() {
                 meter.borrow_mut().show(&copy.progress());
                 tokio::time::sleep(POLL_INTERVAL).await;
                 copy.renew().await;
             }
+            copy.end().await;
             let finished = Finished { job: copy.job, status: copy.status };
             meter.borrow_mut().erase();
             options.output.print_progress(&finished.text())?;
@@ -145,7 +149,14 @@ async fn run(
         }
         Ok::<_, CliError>(results)
     };
-    Ok(Results(try_join_all(by_host.into_values().map(run_in_turn)).await?.into_iter().flatten().collect()))
+    let mut all = pin!(try_join_all(by_host.into_values().map(run_in_turn)));
+    tokio::select! {
+        results = &mut all => Ok(Results(results?.into_iter().flatten().collect())),
+        () = interrupted() => {
+            is_interrupted.set(true);
+            all.await.and(Err(CliError::Aborted("the tests were interrupted".to_owned())))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -73,8 +73,10 @@ impl Job {
             VolumeOperation::Try
             | VolumeOperation::TrySnapshot
             | VolumeOperation::TryBackup
-            | VolumeOperation::Rehearse
-            | VolumeOperation::BootBackup => self.run_trial(kind),
+            | VolumeOperation::Rehearse => self.run_trial(kind),
+            VolumeOperation::BootBackup => {
+                self.run_trial(kind).inspect_err(|error| self.forget_boot_test_if_untestable(error))
+            }
             VolumeOperation::Initialize | VolumeOperation::Prune | VolumeOperation::RecordDamage => {
                 Err(JobError::Unsupported)
             }

@@ -50,6 +50,25 @@ impl Job {
         result
     }
 
+    /// Has a backup verified if `error` says that it cannot be read. Otherwise later backups could share its damage.
+    fn verify_if_damaged(&self, backup: Backup<'_>, error: &JobError) {
+        if self.spec.target.is_empty() || !error.is_damaged_backup() {
+            return;
+        }
+        let operation = VolumeOperation::Verify.to_string();
+        let spec = proto::VolumeJobSpec { operation, name: backup.name.to_owned(), ..self.spec.clone() };
+        if let Err(error) = self.cluster.start_job(self.config.name().as_str(), spec) {
+            self.warn(format!("the backup is not being verified: {}", ErrorText::of(&error).message));
+        }
+    }
+
+    fn warn(&self, warning: String) {
+        let warnings = &mut self.recorder.record().job.warnings;
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
+        }
+    }
+
     /// Removes what a killed job has left.
     pub(super) fn recover_trial(&self) -> Result<Outcome, JobError> {
         trial::remove(&self.trial_dir()).map_err(CopyError::from)?;
@@ -86,17 +105,17 @@ impl Job {
         spec: &proto::TrialSpec,
         candidate: &Candidate,
     ) -> Result<Outcome, JobError> {
-        let view = if operation == VolumeOperation::Try {
-            self.volumes.verify(&self.instance, &Runner::of(&candidate.system.unit.runner))?;
-            self.view_of_present(spec)?
-        } else {
-            let target =
-                if operation == VolumeOperation::TryBackup { self.target()? } else { self.rollback_source()?.0 };
-            let catalog = target.store.catalog(&self.progress)?;
-            self.view_of_backup(&target, &catalog, target.operation.choose(&catalog, self.name())?)?
-        };
         let timeout = Some(spec.timeout_seconds).filter(|seconds| *seconds > 0).map(Duration::from_secs);
-        Err(self.keep_running(candidate, &view, timeout.unwrap_or(DEFAULT_TIMEOUT)))
+        let run = |view: View| Err(self.keep_running(candidate, &view, timeout.unwrap_or(DEFAULT_TIMEOUT)));
+        if operation == VolumeOperation::Try {
+            self.volumes.verify(&self.instance, &Runner::of(&candidate.system.unit.runner))?;
+            return run(self.view_of_present(spec)?);
+        }
+        let target = if operation == VolumeOperation::TryBackup { self.target()? } else { self.rollback_source()?.0 };
+        let catalog = target.store.catalog(&self.progress)?;
+        let backup = target.operation.choose(&catalog, self.name())?;
+        let ended = self.view_of_backup(&target, &catalog, backup).and_then(run);
+        ended.inspect_err(|error| self.verify_if_damaged(backup, error))
     }
 
     fn rehearse(&self, spec: &proto::TrialSpec, next: &Candidate) -> Result<Outcome, JobError> {
@@ -109,30 +128,37 @@ impl Job {
             verified => drop(verified?),
         }
         let Err(failure) = self.test(next, &view)? else {
-            return Ok(Outcome {
-                message: "the new system is ready with the present data".to_owned(),
-                ..<_>::default()
-            });
+            return Ok(self.pass_test("the new system is ready with the present data".to_owned()));
         };
         let control = self.candidate(spec, spec.control.as_ref()).and_then(|current| self.test(&current, &view));
-        Err(self.fail_test(self.confirm(failure, control)?))
+        match self.confirm(&failure, control) {
+            Ok(()) => Err(self.fail_test(failure)),
+            // A deployment continues without a result, but must not after a failure that may be real.
+            Err(JobError::Copy(unconfirmed @ CopyError::NoControl { .. })) => {
+                Err(self.fail_test(Failure { reason: unconfirmed.to_string(), ..failure }))
+            }
+            Err(error) => Err(error),
+        }
     }
 
-    /// Returns `failure`, unless the test of the instance as it runs now has failed in the same way.
-    fn confirm(&self, failure: Failure, control: Result<Result<(), Failure>, JobError>) -> Result<Failure, JobError> {
+    /// Succeeds if the test of the instance as it runs now shows that `failure` is not due to the isolation.
+    fn confirm(&self, failure: &Failure, control: Result<Result<(), Failure>, JobError>) -> Result<(), JobError> {
         match control {
             Ok(Err(control)) if failure.is_explained_by(&control) => {
                 self.update_status(|status| status.log = control.log)?;
                 Err(CopyError::ControlFailed(control.reason).into())
             }
-            Ok(_) => Ok(failure),
+            Ok(_) => Ok(()),
             Err(error) if error.is_cancellation() => Err(error),
-            // The failure has been seen, and must not pass for a test that has not run.
             Err(error) => {
-                let cause = ErrorText::of(&error).message;
-                Ok(Failure { reason: format!("{}; the control was not booted: {cause}", failure.reason), ..failure })
+                Err(CopyError::NoControl { reason: failure.reason.clone(), cause: ErrorText::of(&error).message }
+                    .into())
             }
         }
+    }
+
+    fn pass_test(&self, message: String) -> Outcome {
+        Outcome { message, warnings: self.recorder.record().job.warnings.clone(), ..Outcome::default() }
     }
 
     /// Records that the test has failed, and returns the job's error.

@@ -112,6 +112,14 @@ with subtest("a system that fails without a network is not rehearsed, because th
     code, output = alpha.execute(f"blixard plan --rehearse {declare(db=db, client=new)}", timeout=MAX_WAIT)
     assert code == 3 and "client-0: not rehearsed: it does not become ready in isolation" in output, (code, output)
 
+with subtest("an interrupted rehearsal ends its copy"):
+    silent = new | {"runners": [add_stand_in_runner(alpha, "silent", "qemu", QEMU)]}
+    alpha.succeed(f"systemd-run --collect --unit try sh -c 'exec blixard plan --rehearse {declare(db=db, client=silent)} "
+                  "> /run/try.log 2>&1'")
+    alpha.wait_until_succeeds("pgrep --count qemu-system | grep -x 3", timeout=MAX_WAIT)
+    alpha.succeed("systemctl kill --signal INT try")
+    wait_for_end("the tests were interrupted")
+
 with subtest("a full overlay breaks the copy, and never pauses the original"):
     job = start_copy()
     # The job would end the copy before the disk is full.

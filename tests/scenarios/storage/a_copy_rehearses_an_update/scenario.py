@@ -117,3 +117,8 @@ with subtest("a backup that the current system cannot boot is a problem until a 
     primary.succeed("systemctl start blixard-backup-boot", timeout=MAX_WAIT)
     assert boot_tests() == [None, "passed"]
     wait_for_health(other)
+
+with subtest("damage that a copy finds in a backup is reported"):
+    primary.succeed("truncate --size 1M $(ls /srv/backup/shop-0/*/data.img | tail -n 1)")
+    assert "damaged" in other.fail("blixard vm try shop --backup true 2>&1")
+    wait_for_problem(other, "backup-damaged")

@@ -47,7 +47,7 @@ pub enum SnapshotError {
     Overlay(#[source] io::Error),
     #[error("QEMU cannot preserve the blocks that the guest overwrites: {0}")]
     Save(String),
-    #[error("a volume is not a raw image")]
+    #[error("a volume is not a raw image\nhint: use a snapshot")]
     NotRaw,
     #[error(
         "its QEMU is older than 10.1, and would pause the guest if the disk filled up\nhint: update the VM, or use a \

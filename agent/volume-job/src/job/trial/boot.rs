@@ -95,8 +95,7 @@ impl Job {
         })?;
         let saved_files = self.saved_files();
         if saved_files.is_none() && Runner::of(&system.unit.runner).saves_files() {
-            let warning = "the copy has no saved files, because this host has none of the original".to_owned();
-            self.recorder.update(|record| record.job.warnings = vec![warning])?;
+            self.warn("the copy has no saved files, because this host has none of the original".to_owned());
         }
         Ok(Trial::start(directory, system, view, &self.config.vm_account(), saved_files).map_err(CopyError::from)?)
     }

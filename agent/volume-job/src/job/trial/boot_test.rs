@@ -1,11 +1,11 @@
 //! Tests a backup by booting it with the system that a restore would start, and remembers the result with the volumes.
 
 use blixard_core::types::Timestamp;
-use blixard_host::backup::catalog::{Backup, Catalog};
+use blixard_host::backup::catalog::Backup;
 use blixard_host::backup::error::OperationError;
 use blixard_host::trial::Failure;
 use blixard_host::trial::view::ViewLost;
-use blixard_host::volumes::backup_history::BootTest;
+use blixard_host::volumes::backup_history::{BootTest, TargetKind};
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
 use blixard_sys::{ErrorText, wall_clock};
@@ -20,11 +20,13 @@ impl Job {
         let target = self.target()?;
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
-        let failure = match self.boot_backup(&target, &catalog, backup, current) {
+        let booted = self.view_of_backup(&target, &catalog, backup).and_then(|view| self.test(current, &view));
+        let failure = match booted.inspect_err(|error| self.verify_if_damaged(backup, error)) {
             Ok(Ok(())) => None,
             Ok(Err(failure)) => {
                 let control = self.view_of_present(spec).and_then(|view| self.test(current, &view));
-                Some(self.confirm(failure, control)?)
+                self.confirm(&failure, control)?;
+                Some(failure)
             }
             Err(JobError::Copy(CopyError::Lost(lost @ ViewLost::Unreadable { .. }))) => {
                 Some(Failure { reason: lost.to_string(), ..Failure::default() })
@@ -37,20 +39,8 @@ impl Job {
         self.record_boot_test(&target, backup, failure.as_ref())?;
         match failure {
             Some(failure) => Err(self.fail_test(failure)),
-            None => {
-                Ok(Outcome { message: format!("{} is ready with the current system", backup.name), ..<_>::default() })
-            }
+            None => Ok(self.pass_test(format!("{} is ready with the current system", backup.name))),
         }
-    }
-
-    fn boot_backup(
-        &self,
-        target: &Target<'_>,
-        catalog: &Catalog,
-        backup: Backup<'_>,
-        current: &Candidate,
-    ) -> Result<Result<(), Failure>, JobError> {
-        self.test(current, &self.view_of_backup(target, catalog, backup)?)
     }
 
     /// Records the result, if this host has the volumes.
@@ -62,6 +52,7 @@ impl Job {
     ) -> Result<(), JobError> {
         let name = self.instance.to_string();
         let Some(kind) = target.operation.target.filter(|_| self.volumes.read_note(&name).is_some()) else {
+            self.warn(format!("the result is not recorded, because {} does not have the volumes", self.config.name()));
             return Ok(());
         };
         let test = BootTest {
@@ -70,8 +61,26 @@ impl Job {
             at: Timestamp(wall_clock::now()),
             failure: failure.map(|failure| failure.reason.clone()),
         };
-        self.volumes.update_note(&name, |note| note.backups.record_boot_test(kind, test))?;
+        self.volumes.update_note(&name, |note| {
+            // The later backup of an earlier test may be in the directory of another host.
+            if self.name().is_none() {
+                note.backups.boot_tests.remove(&kind);
+            }
+            note.backups.record_boot_test(kind, test);
+        })?;
         Ok(())
+    }
+
+    /// Forgets the last result if `error` shows that no later test could replace it.
+    pub(in crate::job) fn forget_boot_test_if_untestable(&self, error: &JobError) {
+        let name = self.instance.to_string();
+        if let JobError::Copy(CopyError::ControlFailed(_) | CopyError::NoCheck | CopyError::NotIsolated(_)) = error
+            && let Some(kind) = TargetKind::from_name(&self.spec.target)
+            && self.volumes.read_note(&name).is_some()
+        {
+            // The next test tries again.
+            _ = self.volumes.update_note(&name, |note| drop(note.backups.boot_tests.remove(&kind)));
+        }
     }
 
     /// Describes the last boot test in a target, if its backup is no longer among those `listed`.
@@ -85,7 +94,7 @@ impl Job {
         let result = if test.failure.is_some() { "failed" } else { "passed" };
         listed.iter().all(|backup| backup.name != test.backup).then(|| {
             format!(
-                "the last boot test of {} {result} at {}; its backup has since been removed",
+                "the last boot test of {} {result} at {}; its backup is not in this target",
                 self.source,
                 copy_date(test.at.0)
             )
