@@ -122,3 +122,11 @@ with subtest("damage that a copy finds in a backup is reported"):
     primary.succeed("truncate --size 1M $(ls /srv/backup/shop-0/*/data.img | tail -n 1)")
     assert "damaged" in other.fail("blixard vm try shop --backup true 2>&1")
     wait_for_problem(other, "backup-damaged")
+
+with subtest("a suspension of the original ends a copy, which could no longer read its disks"):
+    primary.succeed("systemd-run --unit try sh -c 'exec blixard vm try shop tail -f /dev/null > /run/try.log 2>&1'")
+    primary.wait_until_succeeds("grep 'the copy is ready' /run/try.log", timeout=MAX_WAIT)
+    network.partition(*[[host.name] for host in hosts])
+    primary.wait_until_fails("systemctl is-active 'blixard-trial@*'", timeout=MAX_WAIT)
+    network.heal()
+    primary.wait_until_succeeds("grep 'the original was suspended' /run/try.log", timeout=MAX_WAIT)
