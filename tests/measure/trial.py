@@ -10,10 +10,7 @@ VOLUMES = "/var/lib/blixard/vms"
 RUN = """/usr/bin/truncate -s 500G data.img
 exec /usr/bin/qemu-system-x86_64 -accel tcg -m 16 -nodefaults -display none -qmp unix:db.sock,server,nowait \\
   -drive id=vda,format=raw,file=data.img,if=none -device virtio-blk-pci,drive=vda"""
-TRY = """began=$(date +%s%N)
-systemd-run --quiet --collect --unit try sh -c 'exec blixard vm try db 0<> /run/keys'
-until [ "$(pgrep --count qemu-system)" = 2 ]; do sleep 0.02; done
-echo $((($(date +%s%N) - began) / 1000000))"""
+TRY = "systemd-run --collect --unit try sh -c 'exec blixard vm try db 0<> /run/keys'"
 
 
 def bytes_by_process():
@@ -38,7 +35,10 @@ with tempfile.TemporaryDirectory(dir="/var/tmp") as disk:
     times, amounts = [], []
     for _ in range(ROUNDS):
         before = bytes_by_process()
-        times.append(int(alpha.succeed(TRY, timeout=MAX_WAIT)))
+        began = time.monotonic()
+        alpha.succeed(TRY)
+        alpha.wait_until_succeeds("pgrep --count qemu-system | grep -x 2")
+        times.append(1000 * (time.monotonic() - began))
         amounts.append(sum(now - before.get(pid, 0) for pid, now in bytes_by_process().items()) / 2**20)
         alpha.succeed("systemctl kill --signal INT try")
         alpha.wait_until_fails("systemctl is-active try")
