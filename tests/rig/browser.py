@@ -1,6 +1,7 @@
 """A real browser for scenarios: headless Chromium from the PATH, driven by Playwright."""
 
 import os
+import re
 import shutil
 import site
 import time
@@ -19,6 +20,8 @@ __all__ = ["PHONE", "Browser", "expect", "open_display", "photograph", "weigh"]
 DESK: ViewportSize = {"width": 1360, "height": 860}
 PHONE: ViewportSize = {"width": 390, "height": 844}
 MAX_WAIT_MS = 1000 * int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "60"))
+# Console messages about a violated security policy, or about a request that a change of the rig's addresses has aborted.
+ERRORS = re.compile("Content Security|ERR_NETWORK_CHANGED")
 COUNT_COLOURS = """canvas => canvas.width && new Set(new Uint32Array(
   canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data.buffer)).size"""
 
@@ -31,7 +34,7 @@ class Browser:
         program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
         assert program, "cannot find chromium in PATH"
         self._browser = sync_playwright().start().chromium.launch(executable_path=program, args=["--no-proxy-server"])
-        self.errors: list[str] = []  # script errors and security policy violations of all pages
+        self.errors: list[str] = []  # of all pages: script errors, and what ERRORS matches
         expect.set_options(timeout=MAX_WAIT_MS)
 
     def page(self) -> Page:
@@ -39,7 +42,7 @@ class Browser:
         page = self._browser.new_context(viewport=DESK, ignore_https_errors=True).new_page()
         page.set_default_timeout(MAX_WAIT_MS)
         page.on("pageerror", lambda error: self.errors.append(f"{error.stack}"))
-        page.on("console", lambda said: self.errors.append(said.text) if "Content Security" in said.text else None)
+        page.on("console", lambda said: self.errors.append(said.text) if ERRORS.search(said.text) else None)
         return page
 
     def sign_in(self, url: str, identity: str) -> Page:

@@ -30,6 +30,9 @@ class Network:
     def __init__(self) -> None:
         self.router: Callable[[str, int], None] | None = None  # completes `plug` for a host behind a router
         self._delays: dict[str, subprocess.Popen[bytes]] = {}
+        # The rig's links get no link-local address. Chromium aborts its requests whenever an address appears or
+        # disappears, which would be each time a host boots or stops.
+        Path("/proc/sys/net/ipv6/conf/default/addr_gen_mode").write_text("1")
         run("ip", "-batch", "-", text=f"""
             link set lo up
             link add {BRIDGE} type bridge forward_delay 0 mcast_snooping 0

@@ -68,7 +68,8 @@ def act(path, action, to=None, plan=None):
     if plan:
         expect(operator.get_by_role("dialog")).to_contain_text(plan)
     button(operator.get_by_role("dialog"), action).click()
-    expect(operator.get_by_role("dialog")).to_have_count(0)
+    # Unlike a count, this reports the error in a dialog that stays open.
+    expect(operator.get_by_role("dialog")).to_have_text([])
 
 
 with subtest("the web UI accepts only a user's password"):
