@@ -22,9 +22,10 @@ use crate::output::{json, text};
 pub enum ManifestCommand {
     /// List applied manifests, oldest first, and pending manifests
     ///
-    /// The most recently applied manifest is the current manifest. A host's manifest stays pending until an operator
-    /// accepts it if it was current earlier, unless the host rolls back from the current manifest. With
-    /// `cluster.adopt = "most-hosts"`, a new manifest is pending until more than half of the hosts declare it.
+    /// The most recently applied manifest is the current manifest. An earlier manifest, as from a host that has booted
+    /// an old generation, is pending until an operator accepts it. Switching a host back from the current manifest needs
+    /// no acceptance. With `cluster.adopt = "most-hosts"`, a new manifest is pending until more than half of the hosts
+    /// declare it.
     #[command(after_long_help = "\
 Examples:
   blixard manifest ls
