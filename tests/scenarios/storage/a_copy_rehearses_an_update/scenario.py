@@ -1,5 +1,6 @@
 """Test copies of a database in use affect nothing, catch an update that fails only on its data, and open its backups."""
 
+import shutil
 import socket
 import threading
 import urllib.request
@@ -117,6 +118,20 @@ with subtest("a backup that the current system cannot boot is a problem until a 
     primary.succeed("systemctl start blixard-backup-boot", timeout=MAX_WAIT)
     assert boot_tests() == [None, "passed"]
     wait_for_health(other)
+
+with subtest("a host without the volumes tests a backup, and says that it cannot record the result"):
+    (third,) = set(hosts) - {primary, other}
+    shutil.copytree(primary.root / "srv/backup", third.root / "srv/backup")
+    output = other.succeed(f"blixard volume verify shop --boot --on {third.name} 2>&1", timeout=MAX_WAIT)
+    assert "the result is not recorded" in output, output
+
+with subtest("a backup is not tested if the present data does not boot either, and the earlier result is dropped"):
+    sql(other, "shop-0", "DROP INDEX one_each; INSERT INTO orders VALUES (1)")
+    other.succeed("blixard volume backup shop", timeout=MAX_WAIT)
+    code, output = other.execute("blixard volume verify shop --boot", timeout=MAX_WAIT)
+    assert code == 3 and "not tested" in output, (code, output)
+    assert boot_tests() == [None, None, None]
+    sql(other, "shop-0", "DELETE FROM orders WHERE rowid > 1")
 
 with subtest("damage that a copy finds in a backup is reported"):
     primary.succeed("truncate --size 1M $(ls /srv/backup/shop-0/*/data.img | tail -n 1)")
