@@ -17,7 +17,7 @@ IS_HELD = "pgrep -f '[/]srv/tools/xz'"
 FILLER = "/var/lib/blixard/filler"
 
 
-def declare(name, via=alpha):
+def declare(name):
     """Declares the VM with a source whose guest prints its name."""
     for host in hosts:
         write(host, f"/srv/{name}", boot_sector(f"disk {name}"))
@@ -27,7 +27,15 @@ def declare(name, via=alpha):
     change = "sed -i 's|^#: path |&/srv/tools:|' bin/blixard-volumes"
     (held,) = {add_changed_runner(host, runner, change) for host in hosts}
     wanted["vms"]["seeded"]["runners"] = [held]
-    apply(via, wanted)
+    apply(alpha, wanted)
+
+
+def change_source(name, primary):
+    """Declares another source, which does not restart the guest."""
+    before = process(primary, VM)
+    declare(name)
+    wait_for("the update", lambda: status(primary)["updates"], [].__eq__)
+    assert process(primary, VM) == before
 
 
 def boots(host):
@@ -100,10 +108,7 @@ with subtest("a reboot of the guest keeps its hypervisor"):
     assert wait_until_in_sync(hosts, VM)[0] is primary
 
 with subtest("a reseed that is cancelled or killed changes nothing, and excludes a second one"):
-    earlier = boots(primary)
-    declare("second")
-    assert wait_for_boot(primary, earlier) == "first"
-    wait_until_in_sync(hosts, VM)
+    change_source("second", primary)
     before = process(primary, VM), sectors(primary)
     job = begin_reseed(others[0], primary)
     assert "is in progress" in others[1].fail("blixard volume reseed seeded --restart --yes 2>&1", timeout=MAX_WAIT)
@@ -118,9 +123,7 @@ with subtest("a reseed that is cancelled or killed changes nothing, and excludes
 
 with subtest("a reseed is refused if the source changes meanwhile"):
     job = begin_reseed(others[0], primary)
-    earlier = boots(primary)
-    declare("third")
-    assert wait_for_boot(primary, earlier) == "first"
+    change_source("third", primary)
     primary.succeed("rm /srv/hold")
     assert wait_for_job(others[0], job)["state"] == "failed"
     assert sectors(primary) == before[1]
@@ -158,10 +161,7 @@ with subtest("the standby has the new disk"):
     others = [host for host in hosts if host is not primary]
 
 with subtest("without a quorum, a reseed changes nothing"):
-    earlier = boots(primary)
-    declare("fourth")
-    assert wait_for_boot(primary, earlier) == "third"
-    wait_until_in_sync(hosts, VM)
+    change_source("fourth", primary)
     before = sectors(primary)
     job = begin_reseed(primary, primary)
     network.partition(*[[host.name] for host in hosts])
