@@ -57,7 +57,8 @@ with subtest("an unplugged device is reported, and returns on another port altho
     stick.unplug()
     assert "not plugged into gamma" in wait_for_problem(alpha, "usb-device-missing")["message"]
     guest(gamma, "while [ -e /dev/ttyUSB0 ]; do sleep 1; done")
-    alpha.succeed("blixard explain appliance | grep 'gamma: has no USB device'")
+    # The guest monitor reports the problem at once, but the host lists its devices only every few seconds.
+    alpha.wait_until_succeeds("blixard explain appliance | grep 'gamma: has no USB device'", timeout=MAX_WAIT)
     gamma.succeed("systemctl kill --signal KILL blixard.service blixard-disk-watch.service")
     SerialAdapter(gamma, "stick-gamma", port=3)
     assert read_device(gamma) == "stick-gamma"
