@@ -13,6 +13,7 @@ from pathlib import Path
 BRIDGE = "lan"
 PREFIX = "192.168.1."
 RIG_NUMBER = 254
+IPV6_DEFAULTS = Path("/proc/sys/net/ipv6/conf/default")
 DELAY = Path(__file__).resolve().parent / "delay.py"
 DELAYED = "~"  # behind a host's name: its port at the bridge while its frames are delayed
 
@@ -32,7 +33,8 @@ class Network:
         self._delays: dict[str, subprocess.Popen[bytes]] = {}
         # The rig's links get no link-local address. Chromium aborts its requests whenever an address appears or
         # disappears, which would be each time a host boots or stops.
-        Path("/proc/sys/net/ipv6/conf/default/addr_gen_mode").write_text("1")
+        if IPV6_DEFAULTS.exists():
+            (IPV6_DEFAULTS / "addr_gen_mode").write_text("1")
         run("ip", "-batch", "-", text=f"""
             link set lo up
             link add {BRIDGE} type bridge forward_delay 0 mcast_snooping 0
