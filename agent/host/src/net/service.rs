@@ -162,6 +162,7 @@ impl Service<'_> {
             .map_err(NetworkServiceError::Facts)?;
         let taps = TapPlan::new(&plan, &facts, &self.guests.ports);
         self.jobs.serve_names(&taps.dns);
+        status.dns_error = self.jobs.dnsmasq.output().and_then(|failure| taps.dns.current_error(failure));
         self.add_observations(&plan, readings, &mut status);
         self.filter_taps(&taps, status);
         let tap_faults = self.attachments.apply(&self.guests.installed, &taps.hairpin_taps, &mut self.steps);
@@ -179,7 +180,6 @@ impl Service<'_> {
 
     /// Adds what the background jobs have found to `status`.
     fn add_observations(&self, Plan { directory, services, .. }: &Plan, readings: Readings, status: &mut Status) {
-        status.dns_error = self.jobs.dnsmasq.output();
         if let Some(error) = self.jobs.conntrack.output() {
             for vm in services.by_vm.keys() {
                 status.service_faults.entry(vm.clone()).or_insert_with(|| ServiceFault::Failed(error.clone()));

@@ -1,7 +1,7 @@
 //! The links, names and leases of private networks.
 
 use blixard_host::net::facts::links::Link;
-use blixard_host::net::plan::private::dns::EndedLease;
+use blixard_host::net::plan::private::dns::{DnsFailure, EndedLease};
 use serde_json::json;
 
 use crate::hosts;
@@ -59,4 +59,14 @@ fn a_lease_ends_when_another_guest_gets_its_address() {
     host.ports[0].mac = Some("02:00:00:00:00:99".to_owned());
     let ended = EndedLease { mac: [2, 0, 0, 0, 0, 0x21], ip: [10, 80, 0, 2].into(), server: [10, 80, 0, 254].into() };
     assert_eq!(host.tap_plan().dns.ended_leases(&earlier), [ended]);
+}
+
+#[test]
+fn a_failure_of_dnsmasq_outlasts_a_change_of_leases_but_not_of_networks() {
+    let mut host = hosts::private();
+    let failure = DnsFailure { zones: host.tap_plan().dns.zones, error: "no such address".to_owned() };
+    host.ports[0].mac = Some("02:00:00:00:00:99".to_owned());
+    assert_eq!(host.tap_plan().dns.current_error(failure.clone()).as_deref(), Some("no such address"));
+    host.remove_link("bx-back");
+    assert_eq!(host.tap_plan().dns.current_error(failure), None);
 }

@@ -158,6 +158,15 @@ with subtest("the host's own DNS server can listen on all addresses, and guests 
         beta.wait_until_succeeds(app.inside(command))
     beta.succeed("systemctl is-active own-dns", "systemctl stop own-dns", "systemctl start systemd-resolved")
 
+with subtest("a DNS server that cannot start is reported until it can"):
+    drop_ins = "/run/systemd/system/blixard-dns.service.d"
+    beta.succeed(f"mkdir {drop_ins}", f"printf '[Service]\\nExecStartPre=false\\n' > {drop_ins}/broken.conf",
+                 "systemctl daemon-reload", "systemctl stop blixard-dns")
+    problem = wait_for_problem(alpha, "network-unavailable")
+    assert "DNS and DHCP server" in problem["message"] and "on beta" in problem["message"], problem
+    beta.succeed(f"rm -r {drop_ins}", "systemctl daemon-reload")
+    wait_for_health(alpha)
+
 with subtest("a DNS flow that began without the redirect is removed"):
     flow = "-p udp -s 10.80.0.99 -d 10.80.0.1 --sport 5300 --dport 53"
     beta.succeed(f"conntrack -I {flow} -t 600", f"conntrack -G {flow}", "nft delete table inet blixard")

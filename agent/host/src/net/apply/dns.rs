@@ -11,7 +11,7 @@ use super::background::Job;
 use super::steps::Steps;
 use super::{Applied, run};
 use crate::net::exchange::POLL_INTERVAL;
-use crate::net::plan::private::dns::{DnsPlan, PORT};
+use crate::net::plan::private::dns::{DnsFailure, DnsPlan, PORT};
 use crate::net::plan::private::own_names;
 use crate::run_dir::{self, RunDir};
 
@@ -36,12 +36,12 @@ pub struct Dnsmasq {
 impl Job for Dnsmasq {
     const NAME: &str = "dnsmasq";
     type Input = DnsPlan;
-    /// The error.
-    type Output = Option<String>;
+    type Output = Option<DnsFailure>;
 
-    fn run(&mut self, plan: &DnsPlan, steps: &mut Steps) -> Option<String> {
+    fn run(&mut self, plan: &DnsPlan, steps: &mut Steps) -> Option<DnsFailure> {
         self.verify();
-        steps.record("serve DNS and DHCP", self.sync(plan)).err()
+        let error = steps.record("serve DNS and DHCP", self.sync(plan)).err()?;
+        Some(DnsFailure { zones: plan.zones.clone(), error })
     }
 }
 

@@ -41,6 +41,13 @@ pub struct EndedLease {
     pub server: Ipv4Addr,
 }
 
+/// Why dnsmasq could not serve these zones.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DnsFailure {
+    pub zones: Vec<Zone>,
+    pub error: String,
+}
+
 impl DnsPlan {
     pub(crate) fn new(directory: &Directory, facts: &Facts, ports: &[Port]) -> Self {
         let zones = directory.networks.iter().filter_map(|(name, network)| {
@@ -61,6 +68,12 @@ impl DnsPlan {
     pub fn config(&self) -> String {
         // The host's `resolv.conf` may list a gateway, which dnsmasq recognises as itself only on its own port.
         format!("port={PORT}\ndns-loop-detect\n{}", each(&self.zones, Zone::config))
+    }
+
+    /// Returns the error of a failure, unless the zones have changed since. The removal of a bridge fails the run that
+    /// is in progress, which says nothing about the new networks.
+    pub fn current_error(&self, failure: DnsFailure) -> Option<String> {
+        (failure.zones == self.zones).then_some(failure.error)
     }
 
     /// Returns what an earlier value of `leases` has, and this one does not.
