@@ -141,6 +141,13 @@ with subtest("a stop of the original ends a copy, and so does its start"):
     alpha.succeed("blixard vm start db --wait", timeout=MAX_WAIT)
     wait_for_end("the original has started")
 
+with subtest("a crash of the original ends a copy, and leaves no socket"):
+    start_copy()
+    alpha.succeed(f"test -S {VOLUMES}/db-0/backup.sock", f"systemctl kill --signal KILL {unit(alpha, 'db-0')}")
+    wait_for_end("the original has stopped")
+    alpha.fail(f"test -e {VOLUMES}/db-0/backup.sock")
+    wait_for_writes()
+
 with subtest("a power failure leaves nothing behind"):
     start_copy()
     alpha.crash()

@@ -291,6 +291,12 @@ impl Drop for Snapshot {
     fn drop(&mut self) {
         // The VM may have exited. Otherwise the next backup retries the cleanup.
         _ = self.is_in_qemu.then(|| self.clear());
+        // A killed QEMU leaves its socket.
+        if self.is_in_qemu
+            && connect(&self.directory, NBD_SOCKET).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            _ = fs::remove_file(self.directory.join(NBD_SOCKET));
+        }
     }
 }
 
