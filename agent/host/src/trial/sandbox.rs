@@ -148,6 +148,10 @@ fn report_of_exit(status: ExitStatus, console: Vec<String>, messages: Vec<String
     if status.signal() == Some(libc::SIGKILL) {
         return Report::Aborted("its hypervisor was killed, probably because the host ran out of memory".to_owned());
     }
+    // QEMU handles SIGTERM, and exits with 0 as if the guest had powered off.
+    if let Some(message) = messages.iter().find(|message| message.contains("terminating on signal")) {
+        return Report::Aborted(format!("its hypervisor was stopped: {message}"));
+    }
     let reason = if status.success() {
         "the guest has powered off, rebooted or crashed".to_owned()
     } else {
@@ -246,6 +250,8 @@ mod tests {
         };
         assert_eq!(report(79 << 8), Report::Aborted("it cannot be isolated: b".to_owned()));
         assert!(matches!(report(libc::SIGKILL), Report::Aborted(_)));
+        let terminated = last_lines(b"qemu-system-x86_64: terminating on signal 15 from pid 812 (earlyoom)\n");
+        assert!(matches!(report_of_exit(ExitStatus::default(), Vec::new(), terminated), Report::Aborted(_)));
         assert!(matches!(report(0), Report::Exited(Failure { log, .. }) if log == [r"panic\u001b[0m"]));
         assert!(matches!(report(1 << 8), Report::Exited(Failure { log, .. }) if log.ends_with(&["b".to_owned()])));
     }
