@@ -18,6 +18,7 @@ use blixard_volume_job::{DivergeError, RecordError, StartError};
 
 use crate::client::{ConnectError, Route};
 use crate::commands::fit::FitError;
+use crate::error::code::ErrorCode;
 
 /// An error from a CLI command.
 #[derive(Debug, thiserror::Error)]
@@ -165,6 +166,11 @@ impl CliError {
             Self::Rpc(status) => client::is_unreachable(status),
             _ => false,
         }
+    }
+
+    /// Returns whether the user is unknown to the cluster, or lacks the role.
+    pub fn is_denied(&self) -> bool {
+        matches!(self.code(), ErrorCode::PermissionDenied | ErrorCode::Unauthenticated)
     }
 
     /// Returns whether a host has refused a volume job because its release does not have that operation.

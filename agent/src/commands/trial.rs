@@ -142,7 +142,7 @@ pub async fn copy_files(source: &SourceArgs, session: &Session<'_>, arguments: &
 }
 
 async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Work<'_>) -> CliResult {
-    let mut copy = TrialJob::start(socket, request, trial).await;
+    let mut copy = TrialJob::start(socket, request, trial).await?;
     let result = tokio::select! {
         result = work_in(&mut copy, socket, work) => result,
         () = interrupted() => Ok(ExitCode::from(INTERRUPTED)),

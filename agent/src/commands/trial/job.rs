@@ -60,7 +60,8 @@ pub struct TrialJob<'a> {
 }
 
 impl<'a> TrialJob<'a> {
-    pub async fn start(socket: &'a Path, request: Request, trial: proto::TrialSpec) -> Self {
+    /// Fails only if the user may not start the job.
+    pub async fn start(socket: &'a Path, request: Request, trial: proto::TrialSpec) -> Result<Self, CliError> {
         let mut unstarted = Self::new(socket, request);
         let proto::VolumeJob { host, id, spec, .. } = unstarted.job.clone();
         let start = async {
@@ -75,9 +76,10 @@ impl<'a> TrialJob<'a> {
             Err(error) if error.is_unknown_job() => {
                 failed(unstarted.job, &CliError::OutdatedAgent { what: "boot a test copy on its host" })
             }
+            Err(error) if error.is_denied() => return Err(error),
             Err(error) => failed(unstarted.job, &error),
         };
-        unstarted
+        Ok(unstarted)
     }
 
     /// Returns a job that was not started, because of `error`.
@@ -132,11 +134,13 @@ impl<'a> TrialJob<'a> {
                 self.private_key = Some(private_key).filter(|key| !key.is_empty());
                 self.last_seen = Instant::now();
             }
-            Err(error) if error.code() == ErrorCode::NotFound || self.last_seen.elapsed() > UNREACHABLE_TIMEOUT => {
-                self.job = failed(self.job.clone(), &error);
+            Err(error) => {
+                // Otherwise the agent may be restarting.
+                let is_final = error.is_denied() || error.code() == ErrorCode::NotFound;
+                if is_final || self.last_seen.elapsed() > UNREACHABLE_TIMEOUT {
+                    self.job = failed(self.job.clone(), &error);
+                }
             }
-            // The agent may be restarting.
-            Err(_) => {}
         }
     }
 }

@@ -133,7 +133,8 @@ async fn run(
         let mut results = Vec::new();
         for (request, trial) in jobs.into_iter().take_while(|_| !is_interrupted.get()) {
             let mut copy = match trial {
-                Ok(trial) => TrialJob::start(options.path(), request, trial).await,
+                Ok(trial) => TrialJob::start(options.path(), request, trial).await?,
+                Err(error) if error.is_denied() => return Err(error),
                 Err(error) => TrialJob::refused(options.path(), request, &error),
             };
             while !copy.job.is_finished() && !is_interrupted.get() {

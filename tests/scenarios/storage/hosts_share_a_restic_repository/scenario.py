@@ -102,6 +102,8 @@ with subtest("a backup that a crash interrupts is reported, and an operator list
     said = alpha.succeed(f"{operator} backups mail 2>&1", timeout=MAX_WAIT)
     assert "beta" in said and "may not know that a backup is damaged" in said, said
     assert "requires the role admin" in alpha.fail(f"{operator} backup db 2>&1")
+    code, said = alpha.execute(f"{operator} verify db --boot 2>&1", timeout=MAX_WAIT)
+    assert code == 1 and "requires the role admin" in said, (code, said)
     wait_for_problems()
     beta.start()
     (problem,) = wait_for_problems("backup-failed")
