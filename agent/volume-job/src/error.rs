@@ -238,6 +238,10 @@ pub enum CopyError {
     NoCheck,
     #[error("its volumes are not on this host\nhint: see `blixard volume ls`, and run the command again")]
     NoVolumes,
+    #[error("its volume {new:?} would start without data, which may be in the unused {old:?}")]
+    Renamed { old: String, new: String },
+    #[error("its system uses no image of the backup")]
+    UnusedBackup,
     #[error("the copy needs {needed_mib} MiB of memory, but only {available_mib} MiB are available on its host")]
     NoMemory { needed_mib: u64, available_mib: u64 },
     #[error("the copy was ended, because the disk of the volumes is almost full")]
@@ -275,6 +279,15 @@ impl JobError {
         matches!(
             self,
             Self::Operation(OperationError::Damaged { .. }) | Self::Copy(CopyError::Lost(ViewLost::Unreadable { .. }))
+        )
+    }
+
+    /// Returns whether a system would not find the data of a volume.
+    pub(crate) const fn lacks_volume(&self) -> bool {
+        matches!(
+            self,
+            Self::Copy(CopyError::Renamed { .. })
+                | Self::Operation(OperationError::Volumes(VolumesError::Missing { .. }))
         )
     }
 

@@ -177,6 +177,22 @@ impl Operation<'_> {
         Ok(StagedRestore { staged, warnings })
     }
 
+    /// Returns the name under which each image of a backup would be restored. Changes nothing.
+    ///
+    /// # Errors
+    /// The volumes or the store cannot be read.
+    pub fn restored_names(
+        &self,
+        store: &dyn Store,
+        backup: Backup<'_>,
+    ) -> Result<BTreeMap<String, String>, OperationError> {
+        let own = self.instance.to_string();
+        let mut current = self.volumes.read_note(&own).unwrap_or_default();
+        current.observe(&self.volumes.path(&own), &self.volumes.images(&own)?.unwrap_or_default());
+        current.assign_legacy_ids(self.node);
+        Ok(current_names(&self.restored_ids(store, backup, &current)?, &current))
+    }
+
     /// Returns the id that each image of a backup gets.
     fn restored_ids(
         &self,

@@ -166,6 +166,27 @@ impl View {
         self.fault.get().cloned().map_or(Ok(()), Err)
     }
 
+    /// Gives each disk its name in `names`.
+    #[must_use]
+    pub fn renamed(self, names: &BTreeMap<String, String>) -> Self {
+        let rename = |(image, disk)| (names.get(&image).cloned().unwrap_or(image), disk);
+        Self { disks: self.disks.into_iter().map(rename).collect(), ..self }
+    }
+
+    /// Returns the volumes that `runner` would create, because the view lacks them.
+    pub fn lacking(&self, runner: &Runner) -> Vec<String> {
+        let volumes = runner.declared_volumes().unwrap_or_else(|| runner.script().created());
+        let writable = volumes.into_iter().filter(|volume| volume.is_local() && !volume.read_only);
+        writable.map(|volume| volume.image).filter(|image| !self.disks.contains_key(image)).collect()
+    }
+
+    /// Returns the disks that `runner` uses, and the others.
+    pub fn by_use(&self, runner: &Runner) -> (Vec<&String>, Vec<&String>) {
+        let declared = runner.declared_volumes().unwrap_or_default();
+        let script = runner.script();
+        self.disks.keys().partition(|image| find(&declared, image).is_some() || script.mentions(image))
+    }
+
     /// Returns the disks for `runner`, each grown as the launcher would grow it.
     pub(super) fn exports(&self, runner: &Runner) -> Vec<Export> {
         let declared = runner.declared_volumes().unwrap_or_default();

@@ -31,6 +31,12 @@ struct Candidate {
     memory_mib: u64,
 }
 
+impl Candidate {
+    fn runner(&self) -> Runner {
+        Runner::of(&self.system.unit.runner)
+    }
+}
+
 impl Job {
     pub(super) fn run_trial(&self, operation: VolumeOperation) -> Result<Outcome, JobError> {
         let spec = self.recorder.record().trial.clone().ok_or(JobError::Unsupported)?;
@@ -94,7 +100,7 @@ impl Job {
             Some(Candidate { system: System { unit, known_addresses, settle }, memory_mib: system.memory_mib })
         };
         let candidate = system.and_then(decode).ok_or(JobError::Unsupported)?;
-        isolation::check(&Runner::of(&candidate.system.unit.runner)).map_err(CopyError::from)?;
+        isolation::check(&candidate.runner()).map_err(CopyError::from)?;
         Ok(candidate)
     }
 
@@ -108,24 +114,24 @@ impl Job {
         let timeout = Some(spec.timeout_seconds).filter(|seconds| *seconds > 0).map(Duration::from_secs);
         let run = |view: View| Err(self.keep_running(candidate, &view, timeout.unwrap_or(DEFAULT_TIMEOUT)));
         if operation == VolumeOperation::Try {
-            self.volumes.verify(&self.instance, &Runner::of(&candidate.system.unit.runner))?;
-            return run(self.view_of_present(spec)?);
+            let view = self.view_of_present(spec)?;
+            self.verify_volumes(&view, &candidate.runner())?;
+            return run(view);
         }
         let target = if operation == VolumeOperation::TryBackup { self.target()? } else { self.rollback_source()?.0 };
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
-        let ended = self.view_of_backup(&target, &catalog, backup).and_then(run);
+        let ended = self.view_of_backup(&target, &catalog, backup, candidate).and_then(run);
         ended.inspect_err(|error| self.verify_if_damaged(backup, error))
     }
 
     fn rehearse(&self, spec: &proto::TrialSpec, next: &Candidate) -> Result<Outcome, JobError> {
         let view = self.view_of_present(spec)?;
-        match self.volumes.verify(&self.instance, &Runner::of(&next.system.unit.runner)) {
-            // The launcher would refuse the start. The copy would get an empty volume instead, and pass.
-            Err(error @ (VolumesError::Renamed { .. } | VolumesError::Missing { .. })) => {
+        match self.verify_volumes(&view, &next.runner()) {
+            Err(error) if error.lacks_volume() => {
                 return Err(self.fail_test(Failure { reason: ErrorText::of(&error).message, ..Failure::default() }));
             }
-            verified => drop(verified?),
+            verified => verified?,
         }
         let Err(failure) = self.test(next, &view)? else {
             return Ok(self.pass_test("the new system is ready with the present data".to_owned()));
@@ -138,6 +144,18 @@ impl Job {
                 Err(self.fail_test(Failure { reason: unconfirmed.to_string(), ..failure }))
             }
             Err(error) => Err(error),
+        }
+    }
+
+    /// Checks that `runner` finds the present data. Otherwise the copy would get an empty volume, and become ready.
+    fn verify_volumes(&self, view: &View, runner: &Runner) -> Result<(), JobError> {
+        match self.volumes.verify(&self.instance, runner) {
+            // Its hint is to rename the image, which the original still needs.
+            Err(VolumesError::Renamed { old, new, .. }) => Err(CopyError::Renamed { old, new }.into()),
+            Err(error) => Err(error.into()),
+            // The launcher does not detect a rename without a list of the volumes.
+            Ok(_) if runner.declared_volumes().is_none() => ensure_not_renamed(view, runner, &[]),
+            Ok(_) => Ok(()),
         }
     }
 
@@ -185,8 +203,14 @@ impl Job {
         Ok(View::of_present(&self.volumes, &self.instance, &images, self).map_err(CopyError::from)?)
     }
 
-    /// Opens a backup or snapshot, and records which one that is.
-    fn view_of_backup(&self, target: &Target<'_>, catalog: &Catalog, backup: Backup<'_>) -> Result<View, JobError> {
+    /// Opens a backup or snapshot with the names that a restore would give its images, and records which one that is.
+    fn view_of_backup(
+        &self,
+        target: &Target<'_>,
+        catalog: &Catalog,
+        backup: Backup<'_>,
+        candidate: &Candidate,
+    ) -> Result<View, JobError> {
         let verdict = target.operation.known_verdict(&*target.store, catalog.get(backup.name).expect("it was chosen"));
         if let Some(reason) = verdict.1 {
             return Err(OperationError::Damaged { name: backup.name.to_owned(), reason }.into());
@@ -194,6 +218,22 @@ impl Job {
         let described = self.describe(target, vec![verdict]);
         self.recorder.update(|record| record.job.backups = described)?;
         let reserve_bytes = 2 * self.disk_reserve()?.bytes;
-        Ok(View::of_backup(&*target.store, backup, self.volumes.root(), reserve_bytes, &self.progress)?)
+        let names = target.operation.restored_names(&*target.store, backup)?;
+        let view = View::of_backup(&*target.store, backup, self.volumes.root(), reserve_bytes, &self.progress)?;
+        let view = view.renamed(&names);
+        for image in view.lacking(&candidate.runner()) {
+            self.warn(format!("{image:?} is not in {}, so it has no data in the copy", backup.name));
+        }
+        Ok(view)
+    }
+}
+
+/// Fails if `runner` ignores a disk of `view`, and also creates a volume that is not `excluded` from backups.
+fn ensure_not_renamed(view: &View, runner: &Runner, excluded: &[String]) -> Result<(), JobError> {
+    let new = view.lacking(runner).into_iter().find(|image| !excluded.contains(image));
+    let (_, unused) = view.by_use(runner);
+    match unused.into_iter().next().zip(new) {
+        Some((old, new)) => Err(CopyError::Renamed { old: old.clone(), new }.into()),
+        None => Ok(()),
     }
 }

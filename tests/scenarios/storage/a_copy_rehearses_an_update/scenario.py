@@ -46,6 +46,15 @@ def has_captured(capture, *addresses):
         return [any(socket.inet_aton(ip) in frame for frame in frames) for ip in addresses]
 
 
+def with_runner(runner):
+    return wanted | {"vms": {"shop": wanted["vms"]["shop"] | {"runners": [runner]}}}
+
+
+def change_runner(runner, change):
+    (changed,) = {add_changed_runner(host, runner, change) for host in hosts}
+    return changed
+
+
 def rehearse(changed):
     """Returns the exit status, and the result for shop-0."""
     other.succeed(f"cat > /run/next.json <<'END'\n{json.dumps(changed)}\nEND")
@@ -87,12 +96,20 @@ with subtest("an update that fails on the data is caught, with its log, and pass
     primary.succeed("mkdir -p /srv/backup")
     other.succeed("blixard volume backup shop", timeout=MAX_WAIT)
     (runner,) = {add_migrating_runner(host, wanted["vms"]["shop"]["runners"][0], MIGRATION) for host in hosts}
-    updated = wanted | {"vms": {"shop": wanted["vms"]["shop"] | {"runners": [runner]}}}
+    updated = with_runner(runner)
     code, result = rehearse(updated)
     assert (code, result["result"]) == (4, "failed") and "UNIQUE constraint failed" in " ".join(result["log"]), result
     sql(other, "shop-0", "DELETE FROM orders WHERE rowid > 1")
     code, result = rehearse(updated)
     assert (code, result["result"]) == (0, "passed"), result
+
+with subtest("an update that renames a volume fails, because it would start without the data"):
+    renamed = change_runner(wanted["vms"]["shop"]["runners"][0], "sed -i s/data.img/new.img/g bin/microvm-run")
+    code, result = rehearse(with_runner(renamed))
+    assert (code, result["result"]) == (4, "failed") and 'the unused "data.img"' in result["message"], result
+    listed = change_runner(renamed, """echo '#: volume {"image": "new.img"}' > bin/blixard-volumes""")
+    refusal = other.fail(f"blixard vm try shop --runner {listed} true 2>&1")
+    assert 'the unused "data.img"' in refusal and "`mv " not in refusal, refusal
 
 with subtest("the original has lost no request and no write, and its copy is still in sync"):
     writer.end()
@@ -132,6 +149,19 @@ with subtest("a backup is not tested if the present data does not boot either, a
     assert code == 3 and "not tested" in output, (code, output)
     assert boot_tests() == [None, None, None]
     sql(other, "shop-0", "DELETE FROM orders WHERE rowid > 1")
+
+with subtest("a backup from before a rename opens under the new name, and is not tested while that is unknown"):
+    other.succeed("blixard vm stop shop --wait", timeout=MAX_WAIT)
+    apply(other, with_runner(change_runner(renamed, "sed -i 's/-s 32M/-s 32768K/' bin/microvm-run")))
+    code, output = other.execute("blixard volume verify shop --boot", timeout=MAX_WAIT)
+    assert code == 3 and "uses no image of the backup" in output, (code, output)
+    apply(other, with_runner(renamed))
+    primary.succeed("cd /var/lib/blixard/vms/shop-0; mv data.img new.img")
+    other.succeed("blixard vm start shop --wait", timeout=MAX_WAIT)
+    count = "sqlite3 /data/database 'SELECT count(*) FROM orders'"
+    assert other.succeed(f"blixard vm try shop --backup -- {shlex.quote(count)}", timeout=MAX_WAIT).strip() == "2"
+    code, output = other.execute(f"blixard volume verify shop --boot --on {third.name}", timeout=MAX_WAIT)
+    assert code == 3 and 'the unused "data.img"' in output and '"new.img" is not in' in output, (code, output)
 
 with subtest("damage that a copy finds in a backup is reported"):
     primary.succeed("truncate --size 1M $(ls /srv/backup/shop-0/*/data.img | tail -n 1)")

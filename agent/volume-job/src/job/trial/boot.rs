@@ -7,7 +7,6 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::files::space::{Space, ensure_free};
 use blixard_host::guest::saved_files;
 use blixard_host::inventory;
-use blixard_host::runner::Runner;
 use blixard_host::trial::view::View;
 use blixard_host::trial::{Failure, Report, Trial, TrialDir};
 use blixard_host::volumes::progress::Step;
@@ -85,7 +84,7 @@ impl Job {
     fn start_copy<'a>(
         &self,
         directory: &'a TrialDir,
-        Candidate { system, .. }: &Candidate,
+        candidate: &Candidate,
         view: &View,
     ) -> Result<Trial<'a>, JobError> {
         self.progress.check().map_err(OperationError::from)?;
@@ -94,10 +93,11 @@ impl Job {
             *status = TrialStatus { readiness: Readiness::Starting.to_string(), ..<_>::default() }
         })?;
         let saved_files = self.saved_files();
-        if saved_files.is_none() && Runner::of(&system.unit.runner).saves_files() {
+        if saved_files.is_none() && candidate.runner().saves_files() {
             self.warn("the copy has no saved files, because this host has none of the original".to_owned());
         }
-        Ok(Trial::start(directory, system, view, &self.config.vm_account(), saved_files).map_err(CopyError::from)?)
+        let account = self.config.vm_account();
+        Ok(Trial::start(directory, &candidate.system, view, &account, saved_files).map_err(CopyError::from)?)
     }
 
     /// Returns the original's latest saved files, or else those that it has started with.

@@ -10,7 +10,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
 use blixard_sys::{ErrorText, wall_clock};
 
-use super::Candidate;
+use super::{Candidate, ensure_not_renamed};
 use crate::error::{CopyError, JobError};
 use crate::job::backups::Target;
 use crate::job::{Job, Outcome};
@@ -20,7 +20,11 @@ impl Job {
         let target = self.target()?;
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
-        let booted = self.view_of_backup(&target, &catalog, backup).and_then(|view| self.test(current, &view));
+        let booted = self.view_of_backup(&target, &catalog, backup, current).and_then(|view| {
+            ensure_not_renamed(&view, &current.runner(), target.operation.excluded)?;
+            let (used, _) = view.by_use(&current.runner());
+            if used.is_empty() { Err(CopyError::UnusedBackup.into()) } else { self.test(current, &view) }
+        });
         let failure = match booted.inspect_err(|error| self.verify_if_damaged(backup, error)) {
             Ok(Ok(())) => None,
             Ok(Err(failure)) => {
