@@ -12,6 +12,7 @@ use super::link::Purpose;
 use super::nbd::{Kind, Server};
 use super::replica::{PendingWrite, Replica};
 use super::source::Source;
+use crate::qemu::Activity;
 use crate::wire::{Durability, Request, Response};
 
 /// No further writes are read while a standby has not acknowledged this many bytes, or requests.
@@ -91,7 +92,7 @@ impl Primary<'_> {
         let before = phases(self);
         for index in 0..self.replicas.len() {
             if let Err(error) = self.receive_responses(index) {
-                self.replicas[index].lose_link(&error, self.worker.settings().stall_timeout);
+                self.lose_link(index, &error);
             }
         }
         self.receive_writes();
@@ -111,10 +112,19 @@ impl Primary<'_> {
     }
 
     pub(super) fn flush_links(&mut self) {
-        for replica in &mut self.replicas {
-            if let Some(Err(error)) = replica.connection.link_mut().map(|link| link.channel.flush()) {
-                replica.lose_link(&error, self.worker.settings().stall_timeout);
+        for index in 0..self.replicas.len() {
+            if let Some(Err(error)) = self.replicas[index].connection.link_mut().map(|link| link.channel.flush()) {
+                self.lose_link(index, &error);
             }
+        }
+    }
+
+    fn lose_link(&mut self, index: usize, error: &io::Error) {
+        // A standby closes the connection when it seals its copy, which may precede the tick that notices QEMU's exit.
+        if self.state.mirrors.as_ref().is_some_and(|mirrors| self.worker.activity() != Activity::Qemu(mirrors.pid)) {
+            self.replicas[index].disconnect();
+        } else {
+            self.replicas[index].lose_link(error, self.worker.settings().stall_timeout);
         }
     }
 

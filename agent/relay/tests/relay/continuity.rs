@@ -69,6 +69,18 @@ fn a_sealed_copy_is_reopened_for_the_next_start() {
 }
 
 #[test]
+fn a_connection_that_ends_after_its_guest_is_not_flapping() {
+    let mut cluster = Cluster::replicated(3);
+    cluster.network().cut();
+    cluster.write(MIB, Change::Data(pattern(9, 4096)));
+    // A standby that seals its copy closes the connection, possibly before the primary has noticed the exit.
+    cluster.primary().guest.set_activity(Activity::Idle);
+    cluster.network().cut();
+    cluster.stop_guest();
+    assert_eq!(cluster.record.lapses, 0);
+}
+
+#[test]
 fn a_sealed_copy_is_not_reopened_during_a_migration() {
     let mut cluster = Cluster::replicated(3);
     cluster.stop_guest();
