@@ -1,3 +1,5 @@
+mod mutations;
+
 use super::*;
 use crate::types::{Failover, Hypervisor, Priority, RestartPolicy};
 
@@ -119,11 +121,6 @@ fn differences_have_one_line_per_vm() {
 }
 
 proptest::proptest! {
-    #[test]
-    fn no_bytes_make_the_parser_panic(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
-        let _ = Manifest::parse(&bytes);
-    }
-
     #[test]
     fn a_manifest_round_trips(vcpus in 1..64_u32, memory in 1..1_000_000_u64, replicas in 1..5_usize) {
         let spec = VmSpec { vcpus, memory_mib: memory, ..crate::state::tests::vm("web", replicas) };
