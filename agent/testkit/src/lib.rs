@@ -8,6 +8,7 @@ pub mod log_image;
 pub mod random;
 pub mod samples;
 pub mod sim;
+pub mod skip;
 
 #[cfg(feature = "cluster")]
 pub mod faulty_disk;

@@ -14,3 +14,6 @@ mod released;
 mod repository;
 mod restic;
 mod restores;
+// With a dependency on the test kit, every change to the daemon would rebuild all tests of this crate.
+#[path = "../../../testkit/src/skip.rs"]
+mod skip;

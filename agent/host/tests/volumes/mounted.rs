@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::{env, thread};
 
 use blixard_core::types::{Generation, Timestamp};
@@ -17,6 +17,7 @@ use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::copy::disable_copy_on_write;
 
 use crate::host::{Host, new_host, text_of};
+use crate::skip::report_skipped;
 
 const MIB: usize = 1 << 20;
 
@@ -33,6 +34,25 @@ impl Mount {
         fs::create_dir_all(path).unwrap();
         run(Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "test"]).arg(path));
         Self(path.to_owned())
+    }
+
+    /// Mounts the file system of type `kind` in the file `disk`, or returns what this machine lacks for that.
+    fn image(disk: &Path, kind: &str, path: &Path) -> Result<Self, &'static str> {
+        fs::create_dir_all(path).unwrap();
+        let output = Command::new("mount").args(["-o", "loop"]).arg(disk).arg(path).output().unwrap();
+        if output.status.success() {
+            return Ok(Self(path.to_owned()));
+        }
+
+        if !fs::exists("/dev/loop-control").unwrap() {
+            return Err("there are no loop devices");
+        }
+        // This list includes a module only after a mount has loaded it.
+        let supported = fs::read_to_string("/proc/filesystems").unwrap();
+        if !supported.split_whitespace().any(|name| name == kind) {
+            return Err("the kernel lacks this file system");
+        }
+        panic!("cannot mount {kind}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     fn free_mib(&self) -> u64 {
@@ -57,7 +77,9 @@ fn is_alone_after_rerun() -> bool {
         return true;
     }
     let mut rerun = Command::new(env::current_exe().unwrap());
-    let output = rerun.args(["--exact", thread::current().name().unwrap()]).env(ALONE, "").output().unwrap();
+    rerun.args(["--exact", thread::current().name().unwrap()]).env(ALONE, "");
+    // The test may report there that it was skipped.
+    let output = rerun.stderr(Stdio::inherit()).output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && report.contains("1 passed"), "{report}");
     false
@@ -119,20 +141,18 @@ fn as_root_snapshots_and_rollbacks_share_blocks_on_btrfs_and_xfs() {
     if !is_alone_after_rerun() {
         return;
     }
-    let supported = fs::read_to_string("/proc/filesystems").unwrap();
     for kind in ["btrfs", "xfs"] {
         let (dir, host) = new_host();
         let disk = dir.path().join("disk");
-        let root = host.volumes.root();
         File::create(&disk).unwrap().set_len(300 << 20).unwrap();
         run(Command::new(format!("mkfs.{kind}")).arg("-q").arg(&disk));
-        fs::create_dir_all(root).unwrap();
-        if !Command::new("mount").args(["-o", "loop"]).arg(&disk).arg(root).status().unwrap().success() {
-            // A container may have no loop devices, and a kernel may lack the module.
-            assert!(!supported.contains(kind) || !Path::new("/dev/loop-control").exists(), "cannot mount {kind}");
-            continue;
-        }
-        let mount = Mount(root.to_owned());
+        let mount = match Mount::image(&disk, kind, host.volumes.root()) {
+            Ok(mount) => mount,
+            Err(why) => {
+                report_skipped(&format!("the test of snapshots on {kind}"), why);
+                continue;
+            }
+        };
         fs::create_dir(host.path("")).unwrap();
         disable_copy_on_write(&File::create(host.path("data.img")).unwrap());
         fill(&host, 32);

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 
+use blixard_testkit::skip::report_skipped;
 use serde::Deserialize;
 
 use super::{Interface, assert_compatible, is_release};
@@ -23,7 +24,7 @@ fn released_module_options_and_flake_outputs_are_compatible() {
     nix.arg(agent.join("tests/cli/promise/module.nix")).args(["--arg", "root"]).arg(agent.parent().unwrap());
     let output = match nix.output() {
         Err(error) if error.kind() == ErrorKind::NotFound && !is_release() => {
-            return eprintln!("the module's options were not compared: there is no nix-instantiate");
+            return report_skipped("the compatibility test of the module's options", "there is no nix-instantiate");
         }
         output => output.unwrap(),
     };
