@@ -50,28 +50,9 @@ impl Recorder {
     /// # Errors
     /// The record cannot be written.
     pub fn finish(&self, result: Result<Outcome, JobError>) -> Result<proto::VolumeJob, RecordError> {
-        let result = match (result, self.stop_request()) {
-            (Err(error), Some(StopRequest::Done)) if error.is_cancellation() => {
-                Ok(Outcome { message: "the copy was deleted".to_owned(), ..Outcome::default() })
-            }
-            (Err(error), Some(StopRequest::Abort(reason))) if error.is_cancellation() => Err(JobError::Aborted(reason)),
-            (result, _) => result,
-        };
+        let result = explain_cancellation(result, self.stop_request());
         let mut record = self.record();
-        if let Err(JobError::HandedOver { job, .. }) = &result {
-            record.job.successor = Some(job.clone());
-        }
-        match result {
-            Ok(Outcome { message, warnings, backups }) => {
-                let is_damaged = backups.iter().any(|backup| !backup.damage.is_empty()) && !record.job.is_listing();
-                record.job.state = if is_damaged { JobState::Failed } else { JobState::Succeeded }.to_string();
-                record.job = proto::VolumeJob { progress: None, message, warnings, backups, ..record.job.clone() };
-            }
-            Err(error) if error.is_cancellation() || has_given_way(&record, &error) => {
-                record.fail(JobState::Cancelled, ErrorText::of(&error));
-            }
-            Err(error) => record.fail(JobState::Failed, ErrorText::of(&error)),
-        }
+        record_result(&mut record, result);
         // A record that still says "running" makes the agent start a cleanup, which resumes the guest.
         if !record.has_paused_guest {
             self.lock.write(&record).map_err(RecordError)?;
@@ -94,6 +75,35 @@ impl Recorder {
     }
 }
 
+/// Replaces the error of a job that has stopped on `request` with the result that the request gives it.
+fn explain_cancellation(result: Result<Outcome, JobError>, request: Option<StopRequest>) -> Result<Outcome, JobError> {
+    match (result, request) {
+        (Err(error), Some(StopRequest::Done)) if error.is_cancellation() => {
+            Ok(Outcome { message: "the copy was deleted".to_owned(), ..Outcome::default() })
+        }
+        (Err(error), Some(StopRequest::Abort(reason))) if error.is_cancellation() => Err(JobError::Aborted(reason)),
+        (result, _) => result,
+    }
+}
+
+/// Gives a job the final state and message for `result`.
+fn record_result(record: &mut JobRecord, result: Result<Outcome, JobError>) {
+    if let Err(JobError::HandedOver { job, .. }) = &result {
+        record.job.successor = Some(job.clone());
+    }
+    match result {
+        Ok(Outcome { message, warnings, backups }) => {
+            let is_damaged = backups.iter().any(|backup| !backup.damage.is_empty()) && !record.job.is_listing();
+            record.job.state = if is_damaged { JobState::Failed } else { JobState::Succeeded }.to_string();
+            record.job = proto::VolumeJob { progress: None, message, warnings, backups, ..record.job.clone() };
+        }
+        Err(error) if error.is_cancellation() || has_given_way(record, &error) => {
+            record.fail(JobState::Cancelled, ErrorText::of(&error));
+        }
+        Err(error) => record.fail(JobState::Failed, ErrorText::of(&error)),
+    }
+}
+
 /// Returns whether `error` has ended a user's copy that was working, as it must when something else needs its resources.
 fn has_given_way(record: &JobRecord, error: &JobError) -> bool {
     record.job.operation().is_some_and(VolumeOperation::is_interactive)
@@ -108,3 +118,6 @@ pub fn progress_of(report: ProgressReport) -> proto::VolumeJobProgress {
     let seconds_left = seconds_left.unwrap_or_default();
     proto::VolumeJobProgress { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail }
 }
+
+#[cfg(test)]
+mod tests;

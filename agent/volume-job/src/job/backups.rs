@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_core::types::Timestamp;
+use blixard_daemon::config::Backups;
 use blixard_host::backup::catalog::Catalog;
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::{OperationError, REPAIR_HINT};
@@ -25,6 +26,7 @@ use blixard_sys::{ErrorText, wall_clock};
 use super::repository::RepositoryJob;
 use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
 use super::{BRIEF_WAIT, Job, JobError, Outcome};
+use crate::LocalOptions;
 
 /// A store, and the operation that works on it.
 pub struct Target<'a> {
@@ -133,13 +135,7 @@ impl Job {
 
     /// Returns the number of backups to keep, or `None` to keep all.
     pub(super) fn keep(&self) -> Option<NonZeroUsize> {
-        let backups = &self.config.backups;
-        let is_restic = TargetKind::from_name(&self.spec.target) == Some(TargetKind::Restic);
-        if is_restic && backups.restic.as_ref().is_some_and(|restic| !restic.forget) {
-            return None;
-        }
-        // A directory on the command line keeps all backups by default, even if it is the configured one.
-        NonZeroUsize::new(self.spec.keep as usize).or(self.local.directory.is_none().then_some(backups.keep))
+        backups_to_keep(&self.config.backups, &self.spec, &self.local)
     }
 
     /// Applies retention without waiting. If the target is busy, leaves that to a job of its own. Returns any warning.
@@ -194,5 +190,51 @@ impl Job {
             self.recorder.update(|record| REPAIR_HINT.clone_into(&mut record.job.hint))?;
         }
         Ok(Outcome { message, warnings, backups: self.describe(&target, verdicts) })
+    }
+}
+
+fn backups_to_keep(backups: &Backups, spec: &proto::VolumeJobSpec, local: &LocalOptions) -> Option<NonZeroUsize> {
+    let is_restic = TargetKind::from_name(&spec.target) == Some(TargetKind::Restic);
+    if is_restic && backups.restic.as_ref().is_some_and(|restic| !restic.forget) {
+        return None;
+    }
+    // A directory on the command line keeps all backups by default, even if it is the configured one.
+    NonZeroUsize::new(spec.keep as usize).or(local.directory.is_none().then_some(backups.keep))
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_host::backup::targets::restic::settings::ResticSettings;
+
+    use super::*;
+
+    /// Returns how many backups a request for `keep` leaves in `target`. The default is 7.
+    fn kept(backups: &Backups, target: TargetKind, keep: u32, local: &LocalOptions) -> Option<usize> {
+        let spec = proto::VolumeJobSpec { target: target.as_str().to_owned(), keep, ..<_>::default() };
+        backups_to_keep(backups, &spec, local).map(NonZeroUsize::get)
+    }
+
+    #[test]
+    fn a_directory_on_the_command_line_keeps_all_backups_unless_a_number_is_given() {
+        let configured = LocalOptions::default();
+        let given = LocalOptions { directory: Some("/backups".into()), ..LocalOptions::default() };
+        for (local, keep, expected) in
+            [(&configured, 0, Some(7)), (&configured, 2, Some(2)), (&given, 0, None), (&given, 2, Some(2))]
+        {
+            assert_eq!(kept(&Backups::default(), TargetKind::Directory, keep, local), expected, "{local:?}, {keep}");
+        }
+    }
+
+    #[test]
+    fn a_repository_that_must_not_forget_keeps_all_backups() {
+        for (forget, target, expected) in [
+            (false, TargetKind::Restic, None),
+            (false, TargetKind::Directory, Some(2)),
+            (true, TargetKind::Restic, Some(2)),
+        ] {
+            let mut backups = Backups::default();
+            backups.restic = Some(ResticSettings { forget, ..ResticSettings::default() });
+            assert_eq!(kept(&backups, target, 2, &LocalOptions::default()), expected, "{target:?}, {forget}");
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The parts of volume jobs that concern a standby's copy.
 
+use blixard_core::types::InstanceId;
 use blixard_host::backup::error::OperationError;
 use blixard_host::relay::{self, Comparison};
 use blixard_host::volumes::progress::{Cancelled, Step};
@@ -25,19 +26,8 @@ impl Job {
             self.progress.advance(done_bytes.saturating_sub(self.progress.report().done_bytes)).is_ok()
         };
         let compared = relay::verify(&self.run_dir, &self.instance, on_progress).map_err(JobError::Relay)?;
-        let Comparison { total_bytes, differing_bytes, differing_images, busy_bytes } =
-            compared.ok_or(OperationError::from(Cancelled))?;
-        if differing_bytes > 0 {
-            let images = Vec::from_iter(differing_images).join(", ");
-            return Err(JobError::CopyDiffers { host: standby.host, images, differing_bytes });
-        }
-        let compared = size(total_bytes.saturating_sub(busy_bytes));
-        let busy = format!("{busy_bytes} bytes were not compared, because the guest kept writing them");
-        Ok(Outcome {
-            message: format!("{}: the copy on {} matches in {compared}", self.instance, standby.host),
-            warnings: (busy_bytes > 0).then_some(busy).into_iter().collect(),
-            backups: Vec::new(),
-        })
+        let comparison = compared.ok_or(OperationError::from(Cancelled))?;
+        judge_comparison(&self.instance, standby.host, comparison)
     }
 
     /// Fails if the instance is switching to a copy, which would replace any new volumes.
@@ -67,8 +57,68 @@ impl Job {
     }
 }
 
+/// Returns the result of a job that has compared an instance's volumes with their copy on `host`.
+fn judge_comparison(instance: &InstanceId, host: String, comparison: Comparison) -> Result<Outcome, JobError> {
+    let Comparison { total_bytes, differing_bytes, differing_images, busy_bytes } = comparison;
+    if differing_bytes > 0 {
+        let images = Vec::from_iter(differing_images).join(", ");
+        return Err(JobError::CopyDiffers { host, images, differing_bytes });
+    }
+    let compared = size(total_bytes.saturating_sub(busy_bytes));
+    let busy = format!("{busy_bytes} bytes were not compared, because the guest kept writing them");
+    Ok(Outcome {
+        message: format!("{instance}: the copy on {host} matches in {compared}"),
+        warnings: (busy_bytes > 0).then_some(busy).into_iter().collect(),
+        backups: Vec::new(),
+    })
+}
+
 /// Returns whether the host of an instance's volumes is confirmed dead, and no copy can take over.
 fn is_stranded(shown: &proto::Instance, hosts: &[proto::Node]) -> bool {
     hosts.iter().any(|host| host.name == shown.volumes_host && host.lease() == Some(LeaseState::Dead))
         && shown.standby.as_ref().is_none_or(|standby| standby.state() != Some(SyncState::InSync))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn judge(comparison: Comparison) -> Result<Outcome, JobError> {
+        judge_comparison(&"db-0".parse().unwrap(), "beta".to_owned(), Comparison { total_bytes: 8 << 20, ..comparison })
+    }
+
+    #[test]
+    fn one_differing_byte_fails_a_verification() {
+        let differing_images = ["data.img".to_owned()].into();
+        let result = judge(Comparison { differing_bytes: 1, differing_images, ..Comparison::default() });
+        assert!(matches!(result, Err(JobError::CopyDiffers { images, .. }) if images == "data.img"));
+    }
+
+    #[test]
+    fn bytes_that_the_guest_kept_writing_do_not_count_as_verified() {
+        for (busy_bytes, verified_bytes, warnings) in [(0, 8 << 20, 0), (2 << 20, 6 << 20, 1)] {
+            let outcome = judge(Comparison { busy_bytes, ..Comparison::default() }).unwrap();
+            assert_eq!(outcome.message, format!("db-0: the copy on beta matches in {}", size(verified_bytes)));
+            assert_eq!(outcome.warnings.len(), warnings);
+        }
+    }
+
+    #[test]
+    fn an_instance_is_stranded_if_its_host_is_dead_and_no_copy_is_in_sync() {
+        for (dead_host, copy, expected) in [
+            ("alpha", None, true),
+            ("alpha", Some(SyncState::Syncing), true),
+            ("alpha", Some(SyncState::OutOfSync), true),
+            ("alpha", Some(SyncState::InSync), false),
+            ("beta", None, false),
+        ] {
+            let hosts = ["alpha", "beta"].map(|name| {
+                let lease = if name == dead_host { LeaseState::Dead } else { LeaseState::Fenced };
+                proto::Node { name: name.to_owned(), lease: lease.to_string(), ..<_>::default() }
+            });
+            let standby = copy.map(|state| proto::Standby { state: state.to_string(), ..<_>::default() });
+            let shown = proto::Instance { volumes_host: "alpha".to_owned(), standby, ..<_>::default() };
+            assert_eq!(is_stranded(&shown, &hosts), expected, "{dead_host} is dead, and the copy is {copy:?}");
+        }
+    }
 }

@@ -4,6 +4,7 @@
 
 mod boot;
 mod boot_test;
+mod verdict;
 
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use blixard_sys::ErrorText;
 use super::backups::Target;
 use super::{Job, JobError, Outcome};
 use crate::error::CopyError;
+use verdict::Verdict;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -127,24 +129,13 @@ impl Job {
 
     fn rehearse(&self, spec: &proto::TrialSpec, next: &Candidate) -> Result<Outcome, JobError> {
         let view = self.view_of_present(spec)?;
-        match self.verify_volumes(&view, &next.runner()) {
-            Err(error) if error.lacks_volume() => {
-                return Err(self.fail_test(Failure { reason: ErrorText::of(&error).message, ..Failure::default() }));
-            }
-            verified => verified?,
-        }
-        let Err(failure) = self.test(next, &view)? else {
-            return Ok(self.pass_test("the new system is ready with the present data".to_owned()));
-        };
-        let control = self.candidate(spec, spec.control.as_ref()).and_then(|current| self.test(&current, &view));
-        match self.confirm(&failure, control) {
-            Ok(()) => Err(self.fail_test(failure)),
-            // A deployment continues without a result, but must not after a failure that may be real.
-            Err(JobError::Copy(unconfirmed @ CopyError::NoControl { .. })) => {
-                Err(self.fail_test(Failure { reason: unconfirmed.to_string(), ..failure }))
-            }
-            Err(error) => Err(error),
-        }
+        let boot = self.verify_volumes(&view, &next.runner()).and_then(|()| self.test(next, &view));
+
+        let verdict = verdict::of_rehearsal(boot, || {
+            let current = self.candidate(spec, spec.control.as_ref())?;
+            self.test(&current, &view)
+        })?;
+        self.conclude_test(verdict, "the new system is ready with the present data".to_owned())
     }
 
     /// Checks that `runner` finds the present data. Otherwise the copy would get an empty volume, and become ready.
@@ -159,33 +150,24 @@ impl Job {
         }
     }
 
-    /// Succeeds if the test of the instance as it runs now shows that `failure` is not due to the isolation.
-    fn confirm(&self, failure: &Failure, control: Result<Result<(), Failure>, JobError>) -> Result<(), JobError> {
-        match control {
-            Ok(Err(control)) if failure.is_explained_by(&control) => {
-                self.update_status(|status| status.log = control.log)?;
-                Err(CopyError::ControlFailed(control.reason).into())
+    /// Records a verdict in the copy's status, and returns the job's result. `message` is that of a passed test.
+    fn conclude_test(&self, verdict: Verdict, message: String) -> Result<Outcome, JobError> {
+        match verdict {
+            Verdict::Passed => {
+                Ok(Outcome { message, warnings: self.recorder.record().job.warnings.clone(), ..Outcome::default() })
             }
-            Ok(_) => Ok(()),
-            Err(error) if error.is_cancellation() => Err(error),
-            Err(error) => {
-                Err(CopyError::NoControl { reason: failure.reason.clone(), cause: ErrorText::of(&error).message }
-                    .into())
+            Verdict::Failed(Failure { reason, log, .. }) => {
+                self.update_status(|status| {
+                    status.has_failed_test = true;
+                    status.log = log;
+                })?;
+                Err(CopyError::Failed(reason).into())
+            }
+            Verdict::ControlFailed(Failure { reason, log, .. }) => {
+                self.update_status(|status| status.log = log)?;
+                Err(CopyError::ControlFailed(reason).into())
             }
         }
-    }
-
-    fn pass_test(&self, message: String) -> Outcome {
-        Outcome { message, warnings: self.recorder.record().job.warnings.clone(), ..Outcome::default() }
-    }
-
-    /// Records that the test has failed, and returns the job's error.
-    fn fail_test(&self, Failure { reason, log, .. }: Failure) -> JobError {
-        let recorded = self.update_status(|status| {
-            status.has_failed_test = true;
-            status.log = log;
-        });
-        recorded.err().unwrap_or_else(|| CopyError::Failed(reason).into())
     }
 
     fn update_status(&self, change: impl FnOnce(&mut proto::TrialStatus)) -> Result<(), JobError> {
@@ -230,10 +212,9 @@ impl Job {
 
 /// Fails if `runner` ignores a disk of `view`, and also creates a volume that is not `excluded` from backups.
 fn ensure_not_renamed(view: &View, runner: &Runner, excluded: &[String]) -> Result<(), JobError> {
-    let new = view.lacking(runner).into_iter().find(|image| !excluded.contains(image));
     let (_, unused) = view.by_use(runner);
-    match unused.into_iter().next().zip(new) {
-        Some((old, new)) => Err(CopyError::Renamed { old: old.clone(), new }.into()),
+    match verdict::find_rename(&unused, &view.lacking(runner), excluded) {
+        Some(renamed) => Err(renamed.into()),
         None => Ok(()),
     }
 }

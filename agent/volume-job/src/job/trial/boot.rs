@@ -15,6 +15,7 @@ use blixard_proto::state::Readiness;
 use blixard_sys::duration::age;
 
 use super::Candidate;
+use super::verdict::{Boot, boot_result};
 use crate::error::{CopyError, JobError};
 use crate::job::{Job, POLL_INTERVAL};
 
@@ -28,12 +29,18 @@ pub struct DiskReserve {
     is_intact: bool,
 }
 
+impl DiskReserve {
+    fn of(space: Space) -> Self {
+        let bytes = (space.bytes / 20).clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES);
+        Self { bytes, is_intact: space.free_bytes >= bytes || space.bytes == 0 }
+    }
+}
+
 impl Job {
     pub(super) fn disk_reserve(&self) -> Result<DiskReserve, JobError> {
         let root = self.volumes.root();
         let space = Space::of(root).map_err(|source| OperationError::Read { path: root.to_owned(), source })?;
-        let bytes = (space.bytes / 20).clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES);
-        Ok(DiskReserve { bytes, is_intact: space.free_bytes >= bytes || space.bytes == 0 })
+        Ok(DiskReserve::of(space))
     }
 
     /// Checks the memory that is really available, and the disk. The agent has checked what the instances have reserved.
@@ -50,15 +57,12 @@ impl Job {
     }
 
     /// Boots a copy, and returns whether it has become ready and stayed so. The copy is then deleted.
-    pub(super) fn test(&self, candidate: &Candidate, view: &View) -> Result<Result<(), Failure>, JobError> {
+    pub(super) fn test(&self, candidate: &Candidate, view: &View) -> Boot {
         let directory = self.trial_dir();
         let trial = self.start_copy(&directory, candidate, view)?;
         loop {
-            match self.next_report(&trial, view)? {
-                Some(Report::Ready) => return Ok(Ok(())),
-                Some(Report::Unready(failure) | Report::Exited(failure)) => return Ok(Err(failure)),
-                Some(Report::Unchecked) => return Err(CopyError::NoCheck.into()),
-                _ => {}
+            if let Some(boot) = self.next_report(&trial, view)?.and_then(boot_result) {
+                return boot;
             }
         }
     }
@@ -147,5 +151,49 @@ fn show(report: Report, status: &mut TrialStatus) {
             status.log = log;
         }
         Report::Aborted(_) => status.is_running = false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reserve(size_mib: u64, free_mib: u64) -> DiskReserve {
+        DiskReserve::of(Space { bytes: size_mib << 20, free_bytes: free_mib << 20, ..Space::default() })
+    }
+
+    #[test]
+    fn a_copy_leaves_a_twentieth_of_the_disk_free_within_limits() {
+        for (size_mib, reserve_mib) in [(100, 32), (2_000, 100), (1_000_000, 2_048)] {
+            assert_eq!(reserve(size_mib, 0).bytes, reserve_mib << 20);
+            assert!(reserve(size_mib, reserve_mib).is_intact);
+            assert!(!reserve(size_mib, reserve_mib - 1).is_intact);
+        }
+    }
+
+    #[test]
+    fn a_file_system_without_a_size_is_never_full() {
+        assert!(reserve(0, 0).is_intact);
+    }
+
+    #[test]
+    fn an_unready_copy_is_shown_as_running_until_it_exits() {
+        let failure = |text: &str| Failure { reason: text.to_owned(), units: Vec::new(), log: vec![text.to_owned()] };
+        let mut status = TrialStatus::default();
+
+        show(Report::Started { has_network: true }, &mut status);
+        show(Report::Listening, &mut status);
+        show(Report::Waiting("refused".to_owned()), &mut status);
+        assert!(status.is_running && status.has_network && status.has_ssh);
+        assert_eq!(status.reason, "refused");
+
+        show(Report::Unready(failure("timeout")), &mut status);
+        assert!(status.is_running && !status.has_failed_test);
+        assert_eq!((status.readiness(), status.reason.as_str()), (Some(Readiness::Unready), "timeout"));
+        assert_eq!(status.log, ["timeout"]);
+
+        show(Report::Exited(failure("panic")), &mut status);
+        assert!(!status.is_running);
+        assert_eq!(status.log, ["panic"]);
     }
 }

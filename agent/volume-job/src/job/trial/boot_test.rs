@@ -2,14 +2,13 @@
 
 use blixard_core::types::Timestamp;
 use blixard_host::backup::catalog::Backup;
-use blixard_host::backup::error::OperationError;
 use blixard_host::trial::Failure;
-use blixard_host::trial::view::ViewLost;
 use blixard_host::volumes::backup_history::{BootTest, TargetKind};
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
-use blixard_sys::{ErrorText, wall_clock};
+use blixard_sys::wall_clock;
 
+use super::verdict::{self, Verdict};
 use super::{Candidate, ensure_not_renamed};
 use crate::error::{CopyError, JobError};
 use crate::job::backups::Target;
@@ -20,31 +19,26 @@ impl Job {
         let target = self.target()?;
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
-        let booted = self.view_of_backup(&target, &catalog, backup, current).and_then(|view| {
+
+        let boot = self.view_of_backup(&target, &catalog, backup, current).and_then(|view| {
             ensure_not_renamed(&view, &current.runner(), target.operation.excluded)?;
             let (used, _) = view.by_use(&current.runner());
             if used.is_empty() { Err(CopyError::UnusedBackup.into()) } else { self.test(current, &view) }
         });
-        let failure = match booted.inspect_err(|error| self.verify_if_damaged(backup, error)) {
-            Ok(Ok(())) => None,
-            Ok(Err(failure)) => {
-                let control = self.view_of_present(spec).and_then(|view| self.test(current, &view));
-                self.confirm(&failure, control)?;
-                Some(failure)
-            }
-            Err(JobError::Copy(CopyError::Lost(lost @ ViewLost::Unreadable { .. }))) => {
-                Some(Failure { reason: lost.to_string(), ..Failure::default() })
-            }
-            Err(JobError::Operation(damage @ OperationError::Damaged { .. })) => {
-                Some(Failure { reason: ErrorText::of(&damage).message, ..Failure::default() })
-            }
-            Err(error) => return Err(error),
-        };
-        self.record_boot_test(&target, backup, failure.as_ref())?;
-        match failure {
-            Some(failure) => Err(self.fail_test(failure)),
-            None => Ok(self.pass_test(format!("{} is ready with the current system", backup.name))),
+        if let Err(error) = &boot {
+            self.verify_if_damaged(backup, error);
         }
+
+        let verdict = verdict::of_boot_test(boot, || {
+            let present = self.view_of_present(spec)?;
+            self.test(current, &present)
+        })?;
+        match &verdict {
+            Verdict::Passed => self.record_boot_test(&target, backup, None)?,
+            Verdict::Failed(failure) => self.record_boot_test(&target, backup, Some(failure))?,
+            Verdict::ControlFailed(_) => {}
+        }
+        self.conclude_test(verdict, format!("{} is ready with the current system", backup.name))
     }
 
     /// Records the result, if this host has the volumes.
@@ -78,7 +72,7 @@ impl Job {
     /// Forgets the last result if `error` shows that no later test could replace it.
     pub(in crate::job) fn forget_boot_test_if_untestable(&self, error: &JobError) {
         let name = self.instance.to_string();
-        if let JobError::Copy(CopyError::ControlFailed(_) | CopyError::NoCheck | CopyError::NotIsolated(_)) = error
+        if verdict::is_untestable(error)
             && let Some(kind) = TargetKind::from_name(&self.spec.target)
             && self.volumes.read_note(&name).is_some()
         {

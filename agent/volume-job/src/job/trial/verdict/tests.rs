@@ -1,0 +1,213 @@
+use blixard_host::trial::isolation::Obstacle;
+use blixard_host::volumes::VolumesError;
+use blixard_host::volumes::progress::Cancelled;
+
+use super::*;
+
+/// A verdict, or the message of the error that leaves a test without one.
+type Judged = Result<Verdict, String>;
+
+/// Judges a rehearsal. Without a `control`, none may be booted.
+fn rehearsal(boot: Boot, control: Option<Boot>) -> Judged {
+    of_rehearsal(boot, || control.expect("no control is needed")).map_err(|error| error.to_string())
+}
+
+/// Like [`rehearsal`], for a boot test.
+fn boot_test(boot: Boot, control: Option<Boot>) -> Judged {
+    of_boot_test(boot, || control.expect("no control is needed")).map_err(|error| error.to_string())
+}
+
+const BOTH: [fn(Boot, Option<Boot>) -> Judged; 2] = [rehearsal, boot_test];
+
+fn strings(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(ToString::to_string).collect()
+}
+
+/// Returns the failure of the tested copy.
+fn unready(units: &[&str]) -> Failure {
+    Failure { reason: "the copy is not ready".to_owned(), units: strings(units), log: strings(&["copy's log"]) }
+}
+
+fn unready_control(units: &[&str]) -> Failure {
+    Failure { reason: "the control is not ready".to_owned(), units: strings(units), log: strings(&["control's log"]) }
+}
+
+fn cancelled() -> JobError {
+    OperationError::from(Cancelled).into()
+}
+
+fn renamed() -> JobError {
+    CopyError::Renamed { old: "old.img".to_owned(), new: "new.img".to_owned() }.into()
+}
+
+fn unreadable() -> JobError {
+    CopyError::Lost(ViewLost::Unreadable { image: "data.img".to_owned(), cause: "I/O error".to_owned() }).into()
+}
+
+fn damaged() -> JobError {
+    OperationError::Damaged { name: "monday".to_owned(), reason: "data.img is truncated".to_owned() }.into()
+}
+
+/// Returns errors that say nothing about a system or its data.
+fn interruptions() -> Vec<JobError> {
+    vec![
+        cancelled(),
+        CopyError::DiskFull.into(),
+        CopyError::NoVolumes.into(),
+        CopyError::Lost(ViewLost::Preempted).into(),
+        CopyError::Lost(ViewLost::Stopped).into(),
+        JobError::Aborted("its hypervisor was killed".to_owned()),
+    ]
+}
+
+#[test]
+fn a_boot_ends_when_its_guest_is_ready_is_unready_or_exits() {
+    let result = |report| boot_result(report).map(Result::unwrap);
+    assert_eq!(result(Report::Ready), Some(Ok(())));
+    assert_eq!(result(Report::Unready(unready(&["db"]))), Some(Err(unready(&["db"]))));
+    assert_eq!(result(Report::Exited(unready(&[]))), Some(Err(unready(&[]))));
+    for report in [Report::Started { has_network: true }, Report::Listening, Report::Waiting("refused".to_owned())] {
+        assert_eq!(result(report), None);
+    }
+}
+
+#[test]
+fn a_guest_without_a_readiness_check_neither_passes_nor_fails() {
+    assert!(matches!(boot_result(Report::Unchecked), Some(Err(JobError::Copy(CopyError::NoCheck)))));
+}
+
+#[test]
+fn a_ready_copy_passes_without_a_control() {
+    for judge in BOTH {
+        assert_eq!(judge(Ok(Ok(())), None), Ok(Verdict::Passed));
+    }
+}
+
+#[test]
+fn a_failure_counts_if_the_control_is_ready() {
+    for judge in BOTH {
+        for failure in [unready(&[]), unready(&["db"])] {
+            assert_eq!(judge(Ok(Err(failure.clone())), Some(Ok(Ok(())))), Ok(Verdict::Failed(failure)));
+        }
+    }
+}
+
+#[test]
+fn a_failure_counts_if_it_has_a_failed_unit_that_the_control_lacks() {
+    for judge in BOTH {
+        for (failure, control) in [
+            (unready(&["db"]), unready_control(&[])),
+            (unready(&["db"]), unready_control(&["acme"])),
+            (unready(&["acme", "db"]), unready_control(&["acme"])),
+        ] {
+            assert_eq!(judge(Ok(Err(failure.clone())), Some(Ok(Err(control)))), Ok(Verdict::Failed(failure)));
+        }
+    }
+}
+
+#[test]
+fn a_failure_proves_nothing_if_the_control_has_all_of_its_failed_units() {
+    for judge in BOTH {
+        for (failure, control) in [
+            (unready(&["acme"]), unready_control(&["acme"])),
+            (unready(&["acme"]), unready_control(&["acme", "ntp"])),
+            (unready(&[]), unready_control(&[])),
+        ] {
+            assert_eq!(judge(Ok(Err(failure)), Some(Ok(Err(control.clone())))), Ok(Verdict::ControlFailed(control)));
+        }
+    }
+}
+
+#[test]
+fn a_control_that_cannot_boot_fails_a_rehearsal_but_leaves_a_backup_untested() {
+    let boot = || Ok(Err(unready(&["db"])));
+    let control = || Some(Err(CopyError::NoVolumes.into()));
+    let reason = "the copy is not ready; the control was not booted: its volumes are not on this host".to_owned();
+
+    assert_eq!(boot_test(boot(), control()), Err(reason.clone()));
+    assert_eq!(rehearsal(boot(), control()), Ok(Verdict::Failed(Failure { reason, ..unready(&["db"]) })));
+}
+
+#[test]
+fn a_cancellation_during_the_control_leaves_no_verdict() {
+    for judge in BOTH {
+        assert_eq!(judge(Ok(Err(unready(&["db"]))), Some(Err(cancelled()))), Err(cancelled().to_string()));
+    }
+}
+
+#[test]
+fn an_interrupted_copy_leaves_no_verdict() {
+    for judge in BOTH {
+        for error in interruptions() {
+            let message = error.to_string();
+            assert_eq!(judge(Err(error), None), Err(message));
+        }
+    }
+}
+
+#[test]
+fn a_system_that_would_not_find_a_volume_fails_its_rehearsal_without_a_control() {
+    let missing = VolumesError::Missing {
+        instance: "db-0".to_owned(),
+        what: "data.img is missing".to_owned(),
+        path: "/v".into(),
+    };
+    for (error, reason) in [
+        (renamed(), r#"its volume "new.img" would start without data, which may be in the unused "old.img""#),
+        (missing.into(), "db-0 is waiting for its volumes: data.img is missing in /v"),
+    ] {
+        assert_eq!(rehearsal(Err(error), None), Ok(failed(reason.to_owned())));
+    }
+}
+
+#[test]
+fn a_backup_that_the_system_would_not_use_is_not_tested() {
+    for error in [renamed(), CopyError::UnusedBackup.into()] {
+        let message = error.to_string();
+        assert_eq!(boot_test(Err(error), None), Err(message));
+    }
+}
+
+#[test]
+fn a_backup_that_cannot_be_read_fails_without_a_control_and_needs_a_verification() {
+    for (error, reason) in
+        [(unreadable(), "cannot read data.img: I/O error"), (damaged(), "monday is damaged: data.img is truncated")]
+    {
+        assert!(error.is_damaged_backup(), "{error}");
+        assert_eq!(boot_test(Err(error), None), Ok(failed(reason.to_owned())));
+    }
+    assert!(!interruptions().iter().any(JobError::is_damaged_backup));
+}
+
+#[test]
+fn unreadable_present_data_is_blamed_on_neither_the_new_system_nor_the_backup() {
+    assert_eq!(rehearsal(Err(unreadable()), None), Err(unreadable().to_string()));
+    assert!(boot_test(Ok(Err(unready(&["db"]))), Some(Err(unreadable()))).is_err());
+}
+
+#[test]
+fn only_a_lasting_obstacle_makes_backups_untestable() {
+    for lasting in [CopyError::ControlFailed(String::new()), CopyError::NoCheck, Obstacle::HugePages.into()] {
+        let error = JobError::from(lasting);
+        assert!(is_untestable(&error), "{error}");
+    }
+    for error in interruptions().into_iter().chain([CopyError::Failed(String::new()).into()]) {
+        assert!(!is_untestable(&error), "{error}");
+    }
+}
+
+#[test]
+fn a_rename_is_an_unused_disk_together_with_a_new_volume_that_is_not_excluded() {
+    let rename = |unused: &[&str], lacking: &[&str], excluded: &[&str]| {
+        let unused = strings(unused);
+        let found = find_rename(&Vec::from_iter(&unused), &strings(lacking), &strings(excluded));
+        found.map(|error| error.to_string())
+    };
+    let expected = Some(renamed().to_string());
+
+    assert_eq!(rename(&["old.img"], &["new.img"], &[]), expected);
+    assert_eq!(rename(&["old.img"], &["cache.img", "new.img"], &["cache.img"]), expected);
+    assert_eq!(rename(&["old.img"], &["cache.img"], &["cache.img"]), None);
+    assert_eq!(rename(&["old.img"], &[], &[]), None, "a volume was removed");
+    assert_eq!(rename(&[], &["new.img"], &[]), None, "a volume was added");
+}
