@@ -17,7 +17,8 @@ sys.path.insert(0, str(REPOSITORY / "apps"))
 from test_facts import ADDRESS, link  # noqa: E402
 from test_layouts import KEPT, REFUSED, ROOT, host, surveyed  # noqa: E402
 
-RELEASED = "agent/tests/released/9/template"
+# Oldest first.
+RELEASED = [f"agent/tests/released/{level}/template" for level in [9, 10]]
 
 
 def entries(fstab):
@@ -58,16 +59,18 @@ class Evaluation(unittest.TestCase):
                          "boot-script": built["installer"], "mount-units": "\n".join(built["mountUnits"])}
                 self.assertEqual(surveyed(sections | again)[2].gaps, [])
 
-    def test_a_refused_layout_does_not_build_even_with_the_released_template(self):
+    def test_a_refused_layout_does_not_build_even_with_the_oldest_released_template(self):
         for name, (sections, pattern) in REFUSED.items():
             with self.subTest(name):
-                self.assertRegex(" ".join(self.evaluate(sections, template=RELEASED)["failed"]), pattern)
+                self.assertRegex(" ".join(self.evaluate(sections, template=RELEASED[0])["failed"]), pattern)
 
     def test_unusual_text_and_an_imported_copy_of_a_mount_change_nothing(self):
         sections = host(ROOT + '/dev/disk/by-label/a\\x20b /${a}"\\040ü ext4 x-systemd.growfs,context="a,b" 0 0\n'
                         "/swap none swap defaults", kernel_params="a=${b} loglevel=7")
         own = 'fileSystems."/".device = "/dev/disk/by-label/system"; swapDevices = [ { device = "/swap"; } ];'
-        self.assert_kept(sections, self.evaluate(sections, own=own, template=RELEASED))
+        for template in RELEASED:
+            with self.subTest(template):
+                self.assert_kept(sections, self.evaluate(sections, own=own, template=template))
 
     def test_a_bond_needs_a_module_about_the_network(self):
         sections = host(links=[link("bond0", {"local": ADDRESS}, kind="bond")])

@@ -11,12 +11,21 @@ import rendered_files
 import services
 import tunnels
 from frames import arp
+from image import put
 from image_vms import edited, image_manifest, write
 from machine import Machine
 from stand_ins import StandIn
 
 OUTPUT = Path(os.environ["BLIXARD_FIXTURES"])
 DATA = "/var/lib/blixard"
+PUBLIC = "203.0.113.10"
+# Puts a proxy between the job of a test copy and its sandbox, which records both directions.
+TRIAL_PROXY = """#!/bin/sh
+PATH=/usr/bin
+cd "/run/blixard/volume-jobs/$1.trial" && mv job.sock real.sock
+systemd-run --same-dir socat -r /run/plan.json -R /run/reports.jsonl UNIX-CONNECT:real.sock UNIX-LISTEN:job.sock
+until grep -q '00010000 .* job.sock$' /proc/1/net/unix; do :; done
+"""
 hosts = [alpha, beta, gamma]
 time_limit(600)
 
@@ -33,9 +42,27 @@ def export_run_directory(host: Machine, name: str) -> None:
     export(host, f"mkdir -p run/{name} && cd /run/blixard && cp --parents $({files}) /export/run/{name}")
 
 
+def export_network_files(host: Machine, name: str) -> None:
+    export(host, f"mkdir -p run/{name} && cp -r /run/blixard/network /run/blixard/network-status.json run/{name}")
+
+
+def enable_incremental_backups() -> None:
+    """Gives the hosts a backup directory, before they boot."""
+    unit = "blixard-volume-job-directory@.service"
+    text = rendered_files.load("a_copy_rehearses_an_update")["alpha"].units[unit]
+    for host in hosts:
+        put(host.root / "etc/systemd/system" / unit, text.replace("/srv/backup", "/srv/incremental"))
+        (host.root / "srv/incremental").mkdir(parents=True)
+        with (host.root / "etc/blixard/config.toml").open("a") as config:
+            config.write('\n[backups]\ndirectory = "/srv/incremental"\nincremental = true\n')
+
+
 def enable_private_networks() -> None:
-    """Gives the hosts the units that `tunnel.enable` renders, before they boot."""
-    rendered = rendered_files.load("a_floating_address_has_one_holder")
+    """Gives the hosts the units that `tunnel.enable` and `providerAddresses` render, before they boot."""
+    rendered = rendered_files.load("a_public_address_follows_its_vm")
+    # The other hosts report a missing credential.
+    put(beta.root / "etc/provider-token", "token")
+    put(beta.root / "opt/route", "#!/bin/sh\n", 0o555)
     for host in hosts:
         for name, text in rendered[host.name].units.items():
             (host.root / "etc/systemd/system" / name).write_text(text)
@@ -79,6 +106,7 @@ with subtest("VMs, tasks, users and refusals"):
         hook = 'delay_seconds = 0\n[notifications.targets.hook.webhook]\nurl = "http://127.0.0.1:1/"'
         config.write_text(f"{text}\n[relay]\nbandwidth_mib = 2\n[notifications]\n{hook}\n")
     enable_private_networks()
+    enable_incremental_backups()
     start_all()
     wait_for_cluster(hosts)
     # An image counts as a volume once it has been written to.
@@ -90,7 +118,7 @@ with subtest("VMs, tasks, users and refusals"):
     wanted["cluster"]["scheduling"] = {"preemption": True}
     wanted["vms"]["web"] = small | {"runners": [runner("web-0"), runner("web-1")], "placement": rules}
     wanted["vms"]["app"] = small | {"runners": [runner("app-0")], "updatePolicy": "manual", "stopTimeoutSeconds": 5}
-    wanted["vms"]["mail"]["diskLimits"] = {"iops": 5000}
+    wanted["vms"]["mail"] |= {"diskLimits": {"iops": 5000}, "ready": f"http://{address('mail-0')}/", "probationSeconds": 1}
     apply(alpha, wanted)
     wait_for_state(alpha, "app-0", "running")
     wanted["vms"]["app"]["runners"] = [runner("app-next")]
@@ -151,6 +179,41 @@ with subtest("a standby copy in the middle of a resync"):
     standby.succeed("systemctl kill --signal=CONT blixard-relay.service")
     wait_until_in_sync(hosts, "mail-0")
 
+with subtest("incremental backups and their boot test"):
+    alpha.succeed("blixard volume backup mail", timeout=MAX_WAIT)
+    change = "head -c 1048576 /dev/zero | tr '\\0' C | dd of=/dev/vda bs=1M conv=fsync"
+    alpha.succeed(f"blixard ssh mail {shlex.quote(change)}", timeout=MAX_WAIT)
+    alpha.succeed("blixard volume backup mail", "blixard volume verify mail --boot", timeout=MAX_WAIT)
+    export(primary, "tar -cSzf incremental.tar.gz -C /srv incremental")
+
+with subtest("a test copy, its messages, and the records of all jobs"):
+    put(primary.root / "opt/trial-proxy", TRIAL_PROXY, 0o555)
+    drop_in = "/run/systemd/system/blixard-trial@.service.d/proxy.conf"
+    primary.succeed(f"printf '[Service]\\nExecStartPre=+/opt/trial-proxy %%i\\n' | install -D -m 644 /dev/stdin {drop_in}")
+    primary.succeed("systemctl daemon-reload", "blixard vm try mail true", timeout=MAX_WAIT)
+    export(primary, "mkdir trial && cp /run/plan.json /run/reports.jsonl trial")
+    primary.succeed("systemd-run --unit try sh -c 'exec blixard vm try mail tail -f /dev/null > /run/try.log 2>&1'")
+    primary.wait_until_succeeds("grep 'the copy is ready' /run/try.log", timeout=MAX_WAIT)
+    jobs = "run/jobs/volume-jobs"
+    export(primary, f"mkdir -p {jobs} && cp /run/blixard/volume-jobs/*.{{job,cancel,renewed}} {jobs}")
+    primary.succeed("systemctl kill --signal=INT try")
+    primary.wait_until_fails("systemctl is-active 'blixard-trial@*'", timeout=MAX_WAIT)
+
+with subtest("an orderly stop of a replicated VM's relays"):
+    relay = "blixard-relay.socket blixard-relay.service"
+    note = f"{DATA}/vms/.volumes/mail-0.json"
+    record = f"{DATA}/vms/.standby/mail-0/copy.json"
+    alpha.succeed("blixard vm stop mail --wait", timeout=MAX_WAIT)
+    standby.wait_until_succeeds(f"grep -q Sealed {record}", timeout=MAX_WAIT)
+    primary.succeed(f"systemctl stop {relay}", f"grep orderly_stop {note}")
+    standby.succeed(f"systemctl stop {relay}", f"grep -F '\"closed\":{{' {record}")
+    export(primary, f"mkdir stopped && cp {note} stopped/note.json")
+    export(standby, f"mkdir stopped && cp {record} stopped")
+    for host in [primary, standby]:
+        host.succeed("systemctl start blixard-relay.socket")
+    alpha.succeed("blixard vm start mail --wait", timeout=MAX_WAIT)
+    wait_until_in_sync(hosts, "mail-0")
+
 with subtest("a disk image that cannot boot, its migration to another QEMU, and an equivalent runner"):
     for host in hosts:
         write(host, "/srv/disk", b"no boot loader")
@@ -167,18 +230,26 @@ with subtest("a disk image that cannot boot, its migration to another QEMU, and 
     target.wait_for_file("/run/blixard/vms/seeded-0.image-faults", timeout=MAX_WAIT)
     export_run_directory(target, "image")
 
-with subtest("a private network, a service, firewalls and anti-spoofing"):
+with subtest("a private network, services, a provider's address, firewalls and anti-spoofing"):
     shop = StandIn(hosts, "shop", "backend", host="alpha")
     client = StandIn(hosts, "client", "backend", host="beta")
     router = StandIn(hosts, "router", "default", host="alpha", router=True)
-    wanted["vms"] |= {guest.name: guest.spec for guest in [shop, client, router]}
+    post = StandIn(hosts, "post", "backend", host="beta")
+    wanted["vms"] |= {guest.name: guest.spec for guest in [shop, client, router, post]}
+    beta.succeed("ip route add default via 192.168.1.254")
     ports = [{"address": services.FLOATING, "port": 80, "guestPort": 80}, {"port": 8053, "guestPort": 53, "protocol": "udp"}]
+    ports.append({"address": PUBLIC, "port": 443, "guestPort": 80})
+    shared = {"network": "backend", "sharesAddresses": True}
+    port_range = {"address": PUBLIC, "port": 90, "lastPort": 99, "guestPort": 90}
     inbound = [{"peers": ["client", "@hosts", "192.0.2.0/24"], "except": ["192.0.2.9"], "tcp": [80, "90-99"], "icmp": True}]
     exempt = {name: {"exempt": True} for name in wanted["vms"] if name != "client"}
     wanted |= {
-        "privateNetworks": {"backend": {"subnet": "10.80.0.0/24"}},
+        "privateNetworks": {"backend": {"subnet": "10.80.0.0/24", "hostPorts": {"tcp": [443], "udp": [123]}}},
         "antiSpoofing": {"default": ["192.168.1.254"]},
-        "services": {"shop": {"network": "backend", "internal": True, "publish": ports}},
+        "services": {
+            "shop": shared | {"internal": True, "publish": ports},
+            "post": shared | {"keepClientAddress": True, "outboundAddress": PUBLIC, "publish": [port_range]},
+        },
         "firewalls": exempt | {"shop": {"inbound": inbound, "outbound": [{"peers": ["@internet"], "udp": [123]}]}},
         "defaultDeny": {"inbound": True},
     }
@@ -189,9 +260,11 @@ with subtest("a private network, a service, firewalls and anti-spoofing"):
     shop.send([arp(shop.mac, "10.80.0.99")])
     alpha.wait_until_succeeds("""grep -qF '"attempts":[{' /run/blixard/network-status.json""", timeout=MAX_WAIT)
     export_run_directory(alpha, "network")
-    holds = """grep -q '"held":.[^]]' /run/blixard/network-status.json"""
+    holds = f"""grep -q '"held":.[^]]*{services.FLOATING}' /run/blixard/network-status.json"""
     (holder,) = wait_for("the floating address", lambda: [host for host in hosts if host.execute(holds)[0] == 0], bool)
-    export(holder, "mkdir -p run/holder && cp -r /run/blixard/network /run/blixard/network-status.json run/holder")
+    export_network_files(holder, "holder")
+    beta.wait_until_succeeds("""grep -qF '"is_routed":true' /run/blixard/network-status.json""", timeout=MAX_WAIT)
+    export_network_files(beta, "provider")
     wait_until_in_sync(hosts, "mail-0")
 
 with subtest("a killed server, a backup and a stopped server"):

@@ -1,4 +1,4 @@
-# Checks that fail if a guest gets another runner or manifest than in the release with feature level 9, unless the upgrade
+# Checks that fail if a guest gets another runner or manifest than in the release with feature level 10, unless the upgrade
 # notes announce that: an upgrade would restart it. Each guest has a check of its own, which limits the memory to evaluate one.
 #
 # A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's modules.
@@ -11,11 +11,12 @@
   microvm,
 }:
 let
-  released = ../../agent/tests/released/9/module;
+  released = ../../agent/tests/released/10/module;
   tap = id: mac: {
     type = "tap";
     inherit id mac;
   };
+  floating = "192.168.1.80";
   volume = {
     image = "data.img";
     mountPoint = "/var";
@@ -116,20 +117,51 @@ let
         netQueues = 2;
       };
     };
+    mail = {
+      network = "backend";
+      hypervisor = "firecracker";
+      stateless = true;
+      credentials.token = "/run/secrets/token";
+      service = {
+        failover = "manual";
+        keepClientAddress = true;
+        outboundAddress = floating;
+        publish = [
+          {
+            address = floating;
+            port = "10000-10099";
+          }
+        ];
+      };
+      config.microvm.vcpu = 3;
+      config.systemd.enableStrictShellChecks = true;
+    };
+    rented = {
+      memoryMiB = 512;
+      ready = "tcp://203.0.113.5:443";
+      service.failover = "manual";
+      service.publish = [
+        {
+          address = floating;
+          port = 443;
+        }
+      ];
+      image = {
+        source = builtins.toFile "rented.raw" "";
+        sizeMiB = 1024;
+        cloudInit = { };
+        interfaces = [
+          {
+            addresses = [ "203.0.113.5/32" ];
+            gateway = [ "198.51.100.1" ];
+          }
+        ];
+      };
+    };
   };
 
   # The expected manifest is the same on every builder.
-  guestPkgs = import pkgs.path {
-    system = "x86_64-linux";
-    # The upgrade notes announce other runners for version 52; see modules/lib/bad-versions.nix.
-    overlays = [
-      (_: old: {
-        cloud-hypervisor = old.cloud-hypervisor // {
-          version = "53.0";
-        };
-      })
-    ];
-  };
+  guestPkgs = import pkgs.path { system = "x86_64-linux"; };
   hostWith =
     modules:
     import ../lib/alone.nix { inherit lib pkgs; } {
@@ -140,6 +172,7 @@ let
         settings.cluster.servers = [ "alpha@192.168.1.1:7420" ];
         networks.default.addresses = [ "192.168.1.200-192.168.1.220/24" ];
         networks.backend.private.subnet = "10.80.0.0/24";
+        networks.backend.private.hostPorts.tcp = [ 443 ];
         scheduling.preemption = true;
         vms = lib.mapAttrs (_: vm: vm // { pkgs = guestPkgs; }) (vms modules);
       };
@@ -173,7 +206,7 @@ let
       runCommand "released-runners-${name}" { } "touch $out"
     else
       throw ''
-        The unchanged guest ${name} gets other runners than in the release with feature level 9.
+        The unchanged guest ${name} gets other runners than in the release with feature level 10.
         Make the change depend on a new option.
       '';
 in
@@ -184,7 +217,7 @@ lib.mapAttrs' (name: _: lib.nameValuePair "released-runners-${name}" (checkRunne
       throw (lib.concatMapStrings (assertion: assertion.message) failed)
     else if withoutRunners != lib.importJSON (released + "/guests.json") then
       throw ''
-        Unchanged guests get another manifest than in the release with feature level 9:
+        Unchanged guests get another manifest than in the release with feature level 10:
         ${builtins.toJSON withoutRunners}
       ''
     else

@@ -1,5 +1,5 @@
-# Fails if a flake from the template of the release with feature level 9 no longer evaluates. Users keep their copy of the
-# template when they upgrade.
+# Fails if a flake from the template of a release no longer evaluates. Users keep their copy of the template when they
+# upgrade. Each check is named after the release's feature level.
 {
   lib,
   pkgs,
@@ -9,15 +9,23 @@
 }:
 let
   inputs = import ../lib/template-inputs.nix { inherit lib microvm pkgs; };
-  flake = import ../../agent/tests/released/9/template/flake.nix;
-  self = flake.outputs (inputs // { inherit self; });
-  outputs = [
-    self.apps.x86_64-linux
-    self.checks.x86_64-linux.fit.drvPath
-    self.nixosConfigurations.alpha.config.system.build.toplevel.drvPath
-  ];
+  check =
+    name: template:
+    let
+      flake = import (template + "/flake.nix");
+      self = flake.outputs (inputs // { inherit self; });
+      outputs = [
+        self.apps.x86_64-linux
+        self.checks.x86_64-linux.fit.drvPath
+        self.nixosConfigurations.alpha.config.system.build.toplevel.drvPath
+      ];
+    in
+    builtins.deepSeq outputs (runCommand name { } "touch $out");
 in
 # The template has only x86_64 hosts.
-lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
-  released-template = builtins.deepSeq outputs (runCommand "released-template" { } "touch $out");
-}
+lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 (
+  lib.mapAttrs check {
+    released-template-9 = ../../agent/tests/released/9/template;
+    released-template-10 = ../../agent/tests/released/10/template;
+  }
+)

@@ -34,8 +34,8 @@ use blixard_sys::program::run_tool;
 pub use attach::{attach, login_key};
 pub use directory::{TrialDir, TrialName};
 use disk_server::DiskServer;
-pub use protocol::{Failure, Report, System};
-use protocol::{JOB_SOCKET, Plan};
+use protocol::JOB_SOCKET;
+pub use protocol::{Failure, Plan, Report, System};
 use view::View;
 
 use crate::account::{AccountError, AccountIds, KVM_GROUP};

@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn the_state_of_a_released_primary_is_read() {
         let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
-        for level in [7, 8, 9] {
+        for level in 7..=10 {
             let path = format!("{releases}/{level}/run/source/relay/primary/mail-0.json");
             let stored: Stored = run_dir::read(path.as_ref()).unwrap().unwrap();
             assert!(stored.mirrors.is_some(), "level {level}");

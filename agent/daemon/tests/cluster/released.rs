@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 
@@ -13,22 +14,30 @@ use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, 
 use blixard_core::manifest::Manifest;
 use blixard_core::replication::CopyState;
 use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Table};
-use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
+use blixard_core::types::{
+    BootTime, Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName,
+};
+use blixard_core::unit::VmUnit;
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Enrollment;
+use blixard_daemon::volume_jobs::{JobDir, JobId, StopRequest};
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::run_dir::{self, InstalledVm};
+use blixard_host::run_dir::{self, InstalledVm, RunDir};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::progress::Progress;
+use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_testkit::agents::Host;
+use prost::Message as _;
 
 const SERVERS: [&str; 2] = ["beta", "gamma"];
 /// Maximum number of ticks for two servers to elect a leader and converge.
 const MAX_TICKS: u32 = 1_000;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+/// The feature levels whose fixtures `tests/released/record.py` has written.
+const RECORDED_LEVELS: RangeInclusive<u64> = 7..=10;
 
 /// Returns the fixture directory of each release.
 fn releases() -> Vec<PathBuf> {
@@ -36,29 +45,9 @@ fn releases() -> Vec<PathBuf> {
     entries.filter(|path| path.is_dir()).collect()
 }
 
-/// Returns the fixture directory of the first release.
-fn first_release() -> PathBuf {
-    Path::new(RELEASES).join("1")
-}
-
-/// Returns the fixture directory of the release with feature level 6.
-fn level_6_release() -> PathBuf {
-    Path::new(RELEASES).join("6")
-}
-
-/// Returns the fixture directory of the release with feature level 7.
-fn level_7_release() -> PathBuf {
-    Path::new(RELEASES).join("7")
-}
-
-/// Returns the fixture directory of the release with feature level 8.
-fn level_8_release() -> PathBuf {
-    Path::new(RELEASES).join("8")
-}
-
-/// Returns the fixture directory of the release with feature level 9.
-fn level_9_release() -> PathBuf {
-    Path::new(RELEASES).join("9")
+/// Returns the fixture directory of the release with this feature level.
+fn release_of(level: u64) -> PathBuf {
+    Path::new(RELEASES).join(level.to_string())
 }
 
 /// Returns an uninitialised host with the fixture cluster's secret.
@@ -173,7 +162,7 @@ fn assert_first_release_state(state: &State) {
     // The hash that the released agent computed.
     let head = state.current_manifest().unwrap().hash;
     assert_eq!(head.to_string(), "580d64ced0e311b8987ae39f2ef77a379c53bd5a2f08e31657ae699449e25ceb");
-    let manifest = Manifest::parse(&std::fs::read(first_release().join("manifest.json")).unwrap()).unwrap();
+    let manifest = Manifest::parse(&std::fs::read(release_of(1).join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash(), head);
     assert_eq!(state.load_current_manifest(), Some(manifest));
 
@@ -186,7 +175,7 @@ fn assert_first_release_state(state: &State) {
 fn assert_level_6_state(state: &State) {
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
     assert_eq!(names, ["app-0", "db-0", "solo-0", "web-0", "web-1"]);
-    let manifest = Manifest::parse(&std::fs::read(level_6_release().join("manifest.json")).unwrap()).unwrap();
+    let manifest = Manifest::parse(&std::fs::read(release_of(6).join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash().short(), "197cbeaa038e");
     assert_eq!(state.load_current_manifest(), Some(manifest));
     assert_eq!(state.pending_manifests().len(), 1);
@@ -210,42 +199,25 @@ fn assert_level_6_state(state: &State) {
     assert!(state.events_after(0).any(|(_, event)| event.user().is_some()));
 }
 
-/// Asserts that the state has everything that `tests/released/record.py` created with feature level 7.
-fn assert_level_7_state(state: &State) {
-    assert_eq!(state.level(), Some(Level(7)));
-    assert_recorded_state(state, &level_7_release(), &[]);
-}
-
-/// The same for feature level 8, with which the script also uses that level's features.
-fn assert_level_8_state(state: &State) {
-    assert_eq!(state.level(), Some(Level(8)));
-    assert_recorded_state(state, &level_8_release(), &[]);
-    let mail = state.vm(&"mail".parse().unwrap()).unwrap();
-    assert_eq!(mail.spec.disk_limits.iops, NonZeroU32::new(5000));
-    assert_eq!(state.users()[&"tenant".parse().unwrap()].vms, ["web".parse().unwrap()].into());
-    assert_eq!(state.instances()[&"mail-0".parse().unwrap()].fencing().suspensions, 1);
-}
-
-/// The same for feature level 9, with a private network, a service, firewalls and a disk image.
-fn assert_level_9_state(state: &State) {
-    assert_eq!(state.level(), Some(Level(9)));
-    assert_recorded_state(state, &level_9_release(), &["client-0", "router-0", "seeded-0", "shop-0"]);
-    assert_eq!(state.private_networks().len(), 1);
-    assert!(state.nodes().keys().all(|node| state.tunnel(*node).is_some()));
-    assert_eq!(state.service_address(&"shop".parse().unwrap()), Some(Ipv4Addr::new(10, 80, 0, 190)));
-    assert!(state.holders().contains_key(&Ipv4Addr::new(192, 168, 1, 80)));
-    assert_eq!(["shop", "client", "router"].map(|vm| state.has_firewall(&vm.parse().unwrap())), [true, true, false]);
-    assert!(state.vm(&"router".parse().unwrap()).unwrap().spec.router);
-    assert!(state.placement(&"seeded-0".parse().unwrap()).unwrap().equivalent_runner.is_some());
-}
-
-fn assert_recorded_state(state: &State, release: &Path, added_instances: &[&str]) {
-    let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
+/// Asserts that the state has everything that `tests/released/record.py` created with this feature level.
+fn assert_recorded_state(state: &State, level: u64) {
+    assert_eq!(state.level(), Some(Level(level)));
     let mut expected = vec!["app-0", "mail-0", "solo-0", "web-0", "web-1"];
-    expected.extend_from_slice(added_instances);
+    if level >= 8 {
+        assert_level_8_features(state);
+    }
+    if level >= 9 {
+        assert_level_9_features(state);
+        expected.extend(["client-0", "router-0", "seeded-0", "shop-0"]);
+    }
+    if level >= 10 {
+        assert_level_10_features(state);
+        expected.push("post-0");
+    }
     expected.sort_unstable();
+    let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
     assert_eq!(names, expected);
-    let manifest = Manifest::parse(&std::fs::read(release.join("manifest.json")).unwrap()).unwrap();
+    let manifest = Manifest::parse(&std::fs::read(release_of(level).join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash(), state.current_manifest().unwrap().hash);
     assert_eq!(state.load_current_manifest(), Some(manifest));
 
@@ -260,16 +232,47 @@ fn assert_recorded_state(state: &State, release: &Path, added_instances: &[&str]
     assert_eq!(state.tokens().len(), 1);
 }
 
+/// Disk limits, a user with a scope, and a suspension.
+fn assert_level_8_features(state: &State) {
+    let mail = state.vm(&"mail".parse().unwrap()).unwrap();
+    assert_eq!(mail.spec.disk_limits.iops, NonZeroU32::new(5000));
+    assert_eq!(state.users()[&"tenant".parse().unwrap()].vms, ["web".parse().unwrap()].into());
+    assert_eq!(state.instances()[&"mail-0".parse().unwrap()].fencing().suspensions, 1);
+}
+
+/// A private network, a service, firewalls and a disk image.
+fn assert_level_9_features(state: &State) {
+    assert_eq!(state.private_networks().len(), 1);
+    assert!(state.nodes().keys().all(|node| state.tunnel(*node).is_some()));
+    assert_eq!(state.service_address(&"shop".parse().unwrap()), Some(Ipv4Addr::new(10, 80, 0, 190)));
+    assert!(state.holders().contains_key(&Ipv4Addr::new(192, 168, 1, 80)));
+    assert_eq!(["shop", "client", "router"].map(|vm| state.has_firewall(&vm.parse().unwrap())), [true, true, false]);
+    assert!(state.vm(&"router".parse().unwrap()).unwrap().spec.router);
+    assert!(state.placement(&"seeded-0".parse().unwrap()).unwrap().equivalent_runner.is_some());
+}
+
+/// Host ports, and a shared address that follows a VM with a range of ports.
+fn assert_level_10_features(state: &State) {
+    assert!(state.private_networks().values().all(|network| network.host_ports.len() == 2));
+    let public = Ipv4Addr::new(203, 0, 113, 10);
+    let post = &state.services()[&"post".parse::<VmName>().unwrap()];
+    assert!(post.keep_client_address && post.shares_addresses);
+    assert_eq!(post.outbound_address, Some(public));
+    assert_eq!(post.publish.iter().map(|port| port.last_port).collect::<Vec<_>>(), [NonZeroU16::new(99)]);
+    assert_eq!(state.floating_services(public).count(), 2);
+    assert!(state.holders().contains_key(&public));
+}
+
 #[test]
-fn servers_and_the_backups_of_levels_6_to_9_keep_all_data() {
-    recover(&level_6_release(), assert_level_6_state);
-    recover(&level_7_release(), assert_level_7_state);
-    recover(&level_8_release(), assert_level_8_state);
-    recover(&level_9_release(), assert_level_9_state);
+fn servers_and_the_backups_since_level_6_keep_all_data() {
+    recover(&release_of(6), assert_level_6_state);
+    for level in RECORDED_LEVELS {
+        recover(&release_of(level), |state| assert_recorded_state(state, level));
+    }
 }
 
 /// Loads each server and the backup of a release as a recovery does, and checks their states.
-fn recover(release: &Path, assert_state: fn(&State)) {
+fn recover(release: &Path, assert_state: impl Fn(&State)) {
     for name in SERVERS {
         assert_state(recovery::load_survivor(host(release, name).config(), Level::NEWEST).unwrap().state());
     }
@@ -283,9 +286,9 @@ fn the_files_of_a_host_of_level_6_are_read() {
     let db = "db-0".parse().unwrap();
     let copy = |name: &str, to: PathBuf| {
         std::fs::create_dir_all(to.parent().unwrap()).unwrap();
-        std::fs::copy(level_6_release().join("host").join(name), to).unwrap();
+        std::fs::copy(release_of(6).join("host").join(name), to).unwrap();
     };
-    let installed: InstalledVm = run_dir::read(&level_6_release().join("host/installed-vm.json")).unwrap().unwrap();
+    let installed: InstalledVm = run_dir::read(&release_of(6).join("host/installed-vm.json")).unwrap().unwrap();
     assert_eq!((installed.unit.instance.to_string().as_str(), installed.unit.failover), ("web-0", Failover::Automatic));
     assert_eq!(installed.unit.addresses.unwrap().own, ["192.168.1.200/24 fd00::/64"]);
 
@@ -302,14 +305,41 @@ fn the_files_of_a_host_of_level_6_are_read() {
     assert_eq!((about.instance, about.images["data.img"]), (db, 4 << 20));
 }
 
+/// An unreadable record counts as missing, and an unreadable renewal ends its test copy.
+#[test]
+fn the_volume_jobs_of_level_10_keep_their_records_renewals_and_stop_requests() {
+    let directory = release_of(10).join("run/jobs");
+    let jobs = JobDir::new(&RunDir::new(&directory));
+    let mut copies = Vec::new();
+    for file in std::fs::read_dir(directory.join("volume-jobs")).unwrap().map(Result::unwrap) {
+        let name = file.file_name().into_string().unwrap();
+        let Some(id) = name.strip_suffix(".job") else { continue };
+        let id: JobId = id.parse().unwrap();
+        let record = jobs.read(&id).unwrap();
+        assert!(record.encode_to_vec() == std::fs::read(file.path()).unwrap(), "{name} loses a field");
+        assert!(record.job.state().is_some() && record.job.operation().is_some(), "{record:?}");
+        if record.job.operation() == Some(VolumeOperation::Try) {
+            copies.push((id, record));
+        }
+    }
+
+    copies.sort_by_key(|(_, record)| record.created_ns);
+    let [(finished, _), (running, record)] = copies.try_into().unwrap();
+    assert_eq!([&finished, &running].map(|id| jobs.stop_request(id)), [Some(StopRequest::Done), None]);
+    assert_eq!(record.job.state(), Some(JobState::Running));
+    assert!(!jobs.is_abandoned(&running, BootTime(record.created_ns)));
+    assert!(record.has_viewed_original && record.trial_status.unwrap().is_running);
+    serde_json::from_slice::<VmUnit>(&record.trial.unwrap().system.unwrap().unit).unwrap();
+}
+
 #[test]
 fn servers_and_the_backup_of_the_first_release_keep_all_data() {
     for name in SERVERS {
-        let survivor = recovery::load_survivor(host(&first_release(), name).config(), Level::NEWEST).unwrap();
+        let survivor = recovery::load_survivor(host(&release_of(1), name).config(), Level::NEWEST).unwrap();
         assert!(survivor.cluster().to_string().starts_with("9461f712"));
         assert_first_release_state(survivor.state());
     }
-    let backup = first_release().join("beta.backup");
+    let backup = release_of(1).join("beta.backup");
     assert_first_release_state(
         recovery::load_backup(&backup, uninitialised_host("alpha").config(), Level::NEWEST).unwrap().state(),
     );
@@ -386,15 +416,15 @@ fn converge(servers: &mut [Server; 2], index: u64) -> usize {
 
 #[test]
 fn two_released_servers_resume_as_a_quorum_and_stay_consistent() {
-    resume_as_quorum(&first_release(), assert_first_release_state, "db");
-    resume_as_quorum(&level_6_release(), assert_level_6_state, "solo");
-    resume_as_quorum(&level_7_release(), assert_level_7_state, "solo");
-    resume_as_quorum(&level_8_release(), assert_level_8_state, "solo");
-    resume_as_quorum(&level_9_release(), assert_level_9_state, "solo");
+    resume_as_quorum(&release_of(1), assert_first_release_state, "db");
+    resume_as_quorum(&release_of(6), assert_level_6_state, "solo");
+    for level in RECORDED_LEVELS {
+        resume_as_quorum(&release_of(level), |state| assert_recorded_state(state, level), "solo");
+    }
 }
 
 /// Starts both servers of a release, checks their states, and starts a `stopped` VM.
-fn resume_as_quorum(release: &Path, assert_state: fn(&State), stopped: &str) {
+fn resume_as_quorum(release: &Path, assert_state: impl Fn(&State), stopped: &str) {
     let mut servers = SERVERS.map(|name| Server::start(host(release, name)));
     let last = servers.iter().map(|server| server.driver.status().last_index).max().unwrap();
     let leader = converge(&mut servers, last);

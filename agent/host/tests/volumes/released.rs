@@ -1,4 +1,4 @@
-//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 to 9.
+//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 to 10.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,6 +15,7 @@ use blixard_host::guest_monitor::guest_io::IoRecord;
 use blixard_host::guest_monitor::image::ImageFault;
 use blixard_host::net::exchange;
 use blixard_host::run_dir::{self, InstalledVm, RunDir, RunRecord};
+use blixard_host::trial::{self, Plan, Report};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::note::Note;
@@ -22,22 +23,24 @@ use blixard_host::volumes::progress::Progress;
 use blixard_host::{migration, relay};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixListener;
 
-fn releases() -> [PathBuf; 3] {
-    ["7", "8", "9"].map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released").join(level))
+/// Returns the fixture directory of each release from this feature level on.
+fn releases_since(level: u8) -> impl Iterator<Item = PathBuf> {
+    (level..=10).map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/released/{level}")))
 }
 
 fn mail() -> InstanceId {
     "mail-0".parse().unwrap()
 }
 
-/// Returns a data directory with the primary's volumes, and with its backups in `backup`.
-fn unpack_primary(release: &Path) -> TempDir {
+fn unpack(archive: &Path) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");
-    tar.args(["--no-same-owner", "-xzf"]).arg(release.join("primary.tar.gz"));
+    tar.args(["--no-same-owner", "-xzf"]).arg(archive);
     assert!(tar.current_dir(&directory).status().unwrap().success());
     directory
 }
@@ -59,14 +62,20 @@ fn extends(now: &Value, released: &Value) -> bool {
 #[track_caller]
 fn assert_round_trip<T: Serialize + DeserializeOwned>(path: &Path) {
     let released: Value = run_dir::read(path).unwrap().unwrap_or_else(|| panic!("no {}", path.display()));
-    let now = serde_json::to_value(run_dir::read::<T>(path).unwrap()).unwrap();
-    assert!(extends(&now, &released), "{}\nwas {released}\nnow {now}", path.display());
+    assert_keeps_fields::<T>(&released, &path.display().to_string());
+}
+
+#[track_caller]
+fn assert_keeps_fields<T: Serialize + DeserializeOwned>(released: &Value, source: &str) {
+    let read = T::deserialize(released).unwrap_or_else(|error| panic!("{source}: {error}"));
+    let now = serde_json::to_value(read).unwrap();
+    assert!(extends(&now, released), "{source}\nwas {released}\nnow {now}");
 }
 
 #[test]
 fn released_volumes_are_found_with_their_notes() {
-    for release in releases() {
-        let directory = unpack_primary(&release);
+    for release in releases_since(7) {
+        let directory = unpack(&release.join("primary.tar.gz"));
         assert_round_trip::<Note>(&directory.path().join("vms/.volumes/mail-0.json"));
         let found = VolumeDir::new(directory.path()).find(&BackupSchedule::default(), Timestamp(0)).unwrap();
         let mail = found.iter().find(|volumes| volumes.name == "mail-0").unwrap();
@@ -76,8 +85,8 @@ fn released_volumes_are_found_with_their_notes() {
 
 #[test]
 fn a_released_snapshot_and_backup_pass_their_checksums_and_have_the_volumes_data() {
-    for release in releases() {
-        let directory = unpack_primary(&release);
+    for release in releases_since(7) {
+        let directory = unpack(&release.join("primary.tar.gz"));
         let volumes = VolumeDir::new(directory.path());
         for store in [
             DirectoryStore::snapshots(&volumes, &mail()),
@@ -101,8 +110,39 @@ fn a_released_snapshot_and_backup_pass_their_checksums_and_have_the_volumes_data
 }
 
 #[test]
+fn released_incremental_backups_pass_their_checksums_and_keep_their_metadata() {
+    let first = vec![b'B'; 16 << 20];
+    let mut second = first.clone();
+    second[..1 << 20].fill(b'C');
+    for release in releases_since(10) {
+        let directory = unpack(&release.join("incremental.tar.gz"));
+        let store = DirectoryStore::backups(&directory.path().join("incremental"), &mail());
+        let catalog = store.catalog(&Progress::default()).unwrap();
+        assert_eq!(catalog.backups().count(), 2);
+        for (backup, expected) in catalog.backups().zip([&first, &second]) {
+            let restored = NamedTempFile::new().unwrap();
+            store.read(backup, "disk0.img", Some(restored.as_file()), &Progress::default()).unwrap();
+            assert!(fs::read(&restored).unwrap() == *expected, "{}", backup.name);
+            store.read(backup, "disk1.img", None, &Progress::default()).unwrap();
+
+            // This includes the image name for which older releases refuse the backup.
+            let path = Path::new(&store.location_of(backup.name)).join("backup.json");
+            let written = serde_json::from_slice(&backup.metadata.to_json()).unwrap();
+            assert!(extends(&written, &run_dir::read(&path).unwrap().unwrap()), "{written}");
+        }
+    }
+}
+
+#[test]
+fn a_released_note_keeps_its_orderly_stop_and_its_boot_test() {
+    for release in releases_since(10) {
+        assert_round_trip::<Note>(&release.join("stopped/note.json"));
+    }
+}
+
+#[test]
 fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
-    for release in releases() {
+    for release in releases_since(7) {
         let source = RunDir::new(release.join("run/source"));
         let target = RunDir::new(release.join("run/target"));
         for host in [&source, &target] {
@@ -119,32 +159,85 @@ fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
 
 #[test]
 fn the_disk_io_of_a_released_guest_monitor_is_read() {
-    let [_, since_level_8 @ ..] = releases();
-    for release in since_level_8 {
+    for release in releases_since(8) {
         assert_round_trip::<IoRecord>(&RunDir::new(release.join("run/source")).vm_disk_io(&mail()));
     }
 }
 
 #[test]
 fn the_released_files_of_networks_services_and_firewalls_keep_their_paths_and_fields() {
-    let [_, _, level_9] = releases();
-    let host = RunDir::new(level_9.join("run/network"));
-    let holder = RunDir::new(level_9.join("run/holder"));
-    for files in [&host, &holder] {
+    let assert_network_files = |path: PathBuf| {
+        let files = RunDir::new(path);
         assert_round_trip::<network::Directory>(&files.network_directory());
         assert_round_trip::<exchange::Status>(&files.network_status());
+    };
+    for release in releases_since(9) {
+        assert_network_files(release.join("run/network"));
+        assert_network_files(release.join("run/holder"));
+        let host = RunDir::new(release.join("run/network"));
+        for instance in ["router-0", "shop-0"] {
+            assert_round_trip::<InstalledVm>(&host.vm(&instance.parse().unwrap()));
+        }
     }
-    for instance in ["router-0", "shop-0"] {
-        assert_round_trip::<InstalledVm>(&host.vm(&instance.parse().unwrap()));
+    for release in releases_since(10) {
+        assert_network_files(release.join("run/provider"));
     }
+}
+
+/// No recorded host has these faults.
+#[test]
+fn the_network_faults_of_level_10_keep_their_fields() {
+    let status = json!({
+        "dns_error": "why",
+        "failed_probes": ["10.80.0.2:80"],
+        "address_conflicts": { "192.168.1.80": "02:00:00:00:00:01" },
+        "firewalls": { "overflowing": ["shop"] },
+    });
+    assert_keeps_fields::<exchange::Status>(&status, "a status");
 }
 
 #[test]
 fn the_released_files_of_a_guest_from_a_disk_image_keep_their_paths_and_fields() {
-    let [_, _, level_9] = releases();
-    let host = RunDir::new(level_9.join("run/image"));
     let seeded: InstanceId = "seeded-0".parse().unwrap();
-    assert_round_trip::<InstalledVm>(&host.vm(&seeded));
-    assert_round_trip::<InstancePhase>(&host.vm_readiness(&seeded));
-    assert_round_trip::<Vec<ImageFault>>(&host.vm_image_faults(&seeded));
+    for release in releases_since(9) {
+        let host = RunDir::new(release.join("run/image"));
+        assert_round_trip::<InstalledVm>(&host.vm(&seeded));
+        assert_round_trip::<InstancePhase>(&host.vm_readiness(&seeded));
+        assert_round_trip::<Vec<ImageFault>>(&host.vm_image_faults(&seeded));
+    }
+}
+
+/// A job outlives a switch, and then starts a sandbox of another release.
+#[test]
+fn the_released_messages_of_a_test_copy_keep_their_fields() {
+    for release in releases_since(10) {
+        assert_round_trip::<Plan>(&release.join("trial/plan.json"));
+        for line in fs::read_to_string(release.join("trial/reports.jsonl")).unwrap().lines() {
+            assert_keeps_fields::<Report>(&serde_json::from_str(line).unwrap(), "a recorded report");
+        }
+    }
+    let failure = json!({ "reason": "why", "units": ["db.service"], "log": ["a line"] });
+    let unrecorded =
+        json!(["Unchecked", { "Waiting": "why" }, { "Unready": failure }, { "Exited": failure }, { "Aborted": "why" }]);
+    assert_keeps_fields::<Vec<Report>>(&unrecorded, "the reports of a copy that does not become ready");
+}
+
+#[tokio::test]
+async fn the_agent_attaches_to_a_sandbox_of_level_10() {
+    let directory = tempfile::tempdir().unwrap();
+    let run_dir = RunDir::new(directory.path());
+    let name = "db-0.0a1b".parse().unwrap();
+    let files = directory.path().join("volume-jobs/db-0.0a1b.trial");
+    run_dir::write_bytes(&files.join("login"), b"key").unwrap();
+    assert_eq!(trial::login_key(&run_dir, &name).unwrap(), "key");
+
+    let listener = UnixListener::bind(files.join("attach.sock")).unwrap();
+    let sandbox = tokio::spawn(async move {
+        let (mut agent, _) = listener.accept().await.unwrap();
+        let port = agent.read_u16().await.unwrap();
+        agent.write_all(b"\n").await.unwrap();
+        port
+    });
+    trial::attach(&run_dir, &name, 22).await.unwrap();
+    assert_eq!(sandbox.await.unwrap(), 22);
 }

@@ -500,3 +500,15 @@ fn remove_tree(path: &Path) -> io::Result<()> {
         removed => removed.and_then(|()| durable::sync_parent(path)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Without this field a copy is only compared, so nothing else would show a changed format.
+    #[test]
+    fn the_closed_state_of_a_released_copy_is_read() {
+        let json = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/10/stopped/copy.json")).unwrap();
+        assert!(serde_json::from_slice::<Encoded>(&json).unwrap().stored.closed.is_some());
+    }
+}

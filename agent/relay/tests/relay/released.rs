@@ -1,4 +1,4 @@
-//! Compatibility with the relays of the releases with feature levels 7 to 9: their messages, and their copies on disk.
+//! Compatibility with the relays of the releases with feature levels 7 to 10: their messages, and their copies on disk.
 
 use std::fmt::Debug;
 use std::fs;
@@ -69,11 +69,18 @@ fn the_messages_about_volumes_keep_their_released_bytes() {
     assert_eq!(wire::MAX_PAYLOAD_BYTES, 4 << 20, "a released relay sends and accepts this much");
 }
 
-/// Levels 8 and 9 have the messages of level 7, and add this payload to responses.
+/// Later levels have the messages of level 7. Level 8 adds this payload to responses, and level 10 its last variant.
 #[test]
 fn the_durability_of_a_copy_keeps_its_released_bytes() {
-    let encoded = [Durability::Crashed, Durability::Synced(300)].map(|payload| postcard::to_stdvec(&payload).unwrap());
-    assert_eq!(encoded, [&[0][..], &[1, 0xac, 2]]);
+    let payloads = [Durability::Crashed, Durability::Synced(300), Durability::Closed];
+    assert_eq!(payloads.map(|payload| postcard::to_stdvec(&payload).unwrap()), [&[0][..], &[1, 0xac, 2], &[2]]);
+}
+
+/// Both relays derive this name, and it is stored across a reboot into another release.
+#[test]
+fn the_name_of_a_closed_copy_keeps_its_released_value() {
+    let name = wire::closed_lineage(Attempt(300), [2; 16]);
+    assert_eq!(u128::from_be_bytes(name), 0xfe0a_4b08_26a5_c943_dbdc_c822_26f1_98d2);
 }
 
 #[test]
@@ -102,8 +109,8 @@ fn the_messages_of_a_migration_keep_their_released_bytes() {
 
 #[test]
 fn a_released_copy_is_restored_from_its_undo_log_and_promoted() {
-    for level in ["7", "8", "9"] {
-        restore_and_promote(&Path::new(RELEASES).join(level).join("standby.tar.gz"));
+    for level in 7..=10 {
+        restore_and_promote(&Path::new(RELEASES).join(format!("{level}/standby.tar.gz")));
     }
 }
 

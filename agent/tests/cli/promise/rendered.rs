@@ -49,12 +49,11 @@ fn an_unchanged_declaration_keeps_its_manifest() {
 /// Includes hidden commands, because a unit can be older than the agent in `services.blixard.package`.
 #[test]
 fn the_command_lines_of_a_released_module_are_accepted() {
-    let level_6 = include_str!("../../released/6/module/commands.jsonl");
-    let level_7 = include_str!("../../released/7/module/commands.jsonl");
-    let level_8 = include_str!("../../released/8/module/commands.jsonl");
-    let level_9 = include_str!("../../released/9/module/commands.jsonl");
-    for line in [level_6, level_7, level_8, level_9].into_iter().flat_map(str::lines) {
-        let arguments: Vec<String> = serde_json::from_str(line).unwrap();
-        Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{line}: {error}"));
+    for level in 6..=10 {
+        let path = format!("{}/tests/released/{level}/module/commands.jsonl", env!("CARGO_MANIFEST_DIR"));
+        for line in std::fs::read_to_string(path).unwrap().lines() {
+            let arguments: Vec<String> = serde_json::from_str(line).unwrap();
+            Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
     }
 }

@@ -1,0 +1,49 @@
+# The known faults of hypervisor releases. Returns those that affect a guest, given its microvm.nix configuration.
+#
+# A fault exists from version `since` and before version `until`. It has either a `workaround`, which changes the configuration of
+# each replica, or an `effect` and an `instead` for a warning. docs/reference/hypervisors.md lists them for users.
+{ lib }:
+microvm:
+let
+  faults = {
+    cloud-hypervisor = [
+      {
+        since = "0";
+        until = "50.1";
+        applies = lib.any (volume: volume ? imageType) microvm.volumes;
+        effect = "rejects the image_type of the disk ${(lib.head microvm.volumes).image}, so the VM fails to start";
+        instead = "50.1 or newer";
+      }
+      # It maps a memfd privately, so each written page counts twice towards the unit's limit. microvm.nix has no option for
+      # shared memory, which cannot be mergeable.
+      {
+        since = "52.0";
+        until = "53.0";
+        applies = !microvm.hugepageMem;
+        workaround = replaceInScripts "mergeable=on,shared=off" "shared=on";
+      }
+    ];
+    firecracker = [
+      # https://github.com/firecracker-microvm/firecracker/pull/6100
+      {
+        since = "1.16.0";
+        until = "1.16.2";
+        applies = microvm.vsock.cid != null;
+        effect = "accepts no vsock connection after a pause, such as for a backup, so logins and checks over vsock fail until the VM restarts";
+        instead = "1.15, or one after 1.16.1";
+      }
+    ];
+  };
+
+  replaceInScripts = old: new: {
+    vmHostPackages = microvm.vmHostPackages // {
+      writeShellScript =
+        name: text: microvm.vmHostPackages.writeShellScript name (lib.replaceStrings [ old ] [ new ] text);
+    };
+  };
+  version = lib.getVersion microvm.${microvm.hypervisor}.package;
+in
+lib.filter (
+  fault:
+  fault.applies && lib.versionAtLeast version fault.since && lib.versionOlder version fault.until
+) faults.${microvm.hypervisor} or [ ]
