@@ -28,7 +28,7 @@ FSTAB = "/etc/fstab"
 GC_ROOT = "/nix/var/nix/gcroots/blixard-deploy"
 
 
-def main() -> None:
+def argument_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="deploy", description=__doc__)
     parser.add_argument("--boot", action="store_true", help="install the systems for the next boot, without a switch")
     parser.add_argument("--timeout", type=int, default=300, metavar="SECONDS",
@@ -39,6 +39,11 @@ def main() -> None:
                         help="first boot each changed VM's new system on a copy of its data, and stop if that fails")
     parser.add_argument("--accept-loss", action="append", default=[], metavar="HOST",
                         help="deploy although this host loses something that it may need to boot or to be reached")
+    return parser
+
+
+def main() -> None:
+    parser = argument_parser()
     arguments = parser.parse_args()
     if arguments.timeout < 1:
         parser.error("--timeout must be positive")

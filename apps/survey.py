@@ -25,9 +25,14 @@ UNCHECKED = """is the plain output of nixos-generate-config, which can lack RAID
   Before the next reboot, follow "Check an existing hardware file" in Blixard's docs/reference/survey.md."""
 
 
-def main() -> None:
+def argument_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="survey", description=__doc__)
     parser.add_argument("--skip", action="append", default=[], metavar="HOST", help="leave out a host that is down")
+    return parser
+
+
+def main() -> None:
+    parser = argument_parser()
     skipped = set(parser.parse_args().skip)
     listed = read_hosts()
     if not skipped < {host.name for host in listed}:

@@ -3,6 +3,8 @@
 //! `released/` has one line per interface item, and each line must be true of the current tree. With `BLIXARD_RELEASE`
 //! set, the tests write the lines for new items. Edit a line by hand only when a range or pattern has been widened:
 //! the tests cannot verify that the wider one accepts everything the narrower one did.
+//!
+//! `apps/test_released.py` does the same for `apps.txt`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
