@@ -62,7 +62,8 @@ fn assert_still_parses(file: &str, first: &str, read: Parser) {
     lines.lines().for_each(|line| flatten("", &toml::from_str(line).unwrap(), &mut released_keys));
     let mut known = Vec::new();
     discover_keys(&|line| read(&format!("{first}\n{line}")).err().unwrap_or_default(), "", &mut known);
-    let is_new = |key: &&String| !released_keys.iter().any(|line| line.starts_with(*key));
+    // The VM `web` has two replicas, so a key that requires one is listed for `mail`.
+    let is_new = |key: &&String| !released_keys.iter().any(|line| line.replace(".mail.", ".web.").starts_with(*key));
     let fresh: Vec<_> = known.iter().filter(is_new).map(String::as_str).collect();
     assert!(fresh.len() < known.len(), "the error no longer lists the valid keys: {known:?}");
     assert!(fresh.is_empty() || !is_release(), "{file} lacks a line for each of these:\n  {}\n", fresh.join("\n  "));
