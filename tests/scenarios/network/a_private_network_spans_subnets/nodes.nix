@@ -2,7 +2,10 @@
 let
   host.services.blixard = {
     openFirewall = true;
-    networks.backend.private.subnet = "10.80.0.0/24";
+    networks.backend.private = {
+      subnet = "10.80.0.0/24";
+      hostPorts.tcp = [ 443 ];
+    };
   };
 in
 cluster {

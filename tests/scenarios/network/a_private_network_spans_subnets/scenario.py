@@ -61,6 +61,14 @@ with subtest("names resolve in guests and on hosts, and guests reach the outside
     wait_for_database()
     query("CREATE TABLE orders (text)")
 
+with subtest("a guest reaches only the declared port of its own host, and of one in the other subnet"):
+    for host, ip in {alpha: "192.168.1.1", gamma: "192.168.2.3"}.items():
+        for port in (443, 444):
+            host.succeed(f"systemd-run socat TCP4-LISTEN:{port},fork EXEC:hostname")
+            assert alpha.wait_until_succeeds(f"socat -u TCP:{ip}:{port} -", timeout=MAX_WAIT).strip() == host.name
+        said = inside("web", f"nc {ip} 443; nc -w 1 {ip} 444 || echo blocked")
+        assert said.split() == [host.name, "blocked"], said
+
 with subtest("a connection between guests survives migrations to the other subnet and back"):
     # By default, SQLite does not flush the removal of its journal, and would roll the last row back.
     server = "sqlite3 -cmd '.timeout 60000' -cmd 'PRAGMA synchronous = EXTRA' /data/database"

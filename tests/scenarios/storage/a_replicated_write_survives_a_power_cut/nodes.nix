@@ -1,0 +1,1 @@
+import ../a_replicated_vm_survives_its_host/nodes.nix
