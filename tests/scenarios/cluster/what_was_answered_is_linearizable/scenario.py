@@ -23,7 +23,7 @@ LEAST_ANSWERED = 100  # of some thousands where the machine has nothing else to 
 ROUND_TIMEOUT = 180
 
 hosts = [alpha, beta, gamma]
-rounds, seed = rounds_and_seed(rounds=2, seed=1)
+rounds, seed = rounds_and_seed(rounds=2)
 sockets = [f"--agent={host.files / SOCKET}" for host in hosts]
 history_program = str(example("history"))
 checker = TARGET / "debug/history-checker"

@@ -8,7 +8,7 @@ import random
 from seeds import rounds_and_seed
 
 hosts = [alpha, beta, gamma]
-rounds, seed = rounds_and_seed(rounds=1, seed=1)
+rounds, seed = rounds_and_seed(rounds=1)
 choices = random.Random(seed)
 ROUND_TIMEOUT = 240
 # A host reports at most this many missing runners.

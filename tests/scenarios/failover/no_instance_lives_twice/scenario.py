@@ -4,7 +4,7 @@ In each round something happens to two hosts at once, of which one at most is a 
 anew where its host was lost; then all is mended. At the end it says how long it took from a host's loss of power until a VM
 of its ran elsewhere, and until it answered, and how long a guest that is started by hand there. Guests that boot at once
 share this machine's processors, so the second says less. BLIXARD_ROUNDS says how many rounds there are,
-BLIXARD_SEED from what all choices follow.
+BLIXARD_SEED from what the choices after the fixed rounds follow.
 """
 
 import collections
@@ -26,10 +26,11 @@ servers = [alpha, beta, gamma]
 workers = [delta, epsilon, zeta]
 hosts = [*servers, *workers]
 instances = [f"web-{replica}" for replica in range(6)]
-# This seed has power failures, a one-way partition and a killed fence.
-rounds, seed = rounds_and_seed(rounds=2, seed=23)
+# The first rounds always have power failures, a one-way partition and a killed fence.
+FIXED_ROUNDS, FIXED_SEED = 2, 23
+rounds, seed = rounds_and_seed(rounds=FIXED_ROUNDS + 1)
 # Only a longer run reports times that depend on the guests.
-if rounds <= 2:
+if rounds <= FIXED_ROUNDS + 1:
     replace_guests(hosts)
 
 
@@ -99,7 +100,7 @@ def wait_until_all_answer(lost=()):
         wait_for(f"{instance} to answer", lambda: http_get(instance), lambda text: instance in text)
 
 
-choices = random.Random(seed)
+choices = random.Random(FIXED_SEED)
 began, answered, boots = [], [], []  # seconds
 
 with subtest("six hosts with a leader, an automatic VM on each, and a manual one"):
@@ -113,6 +114,8 @@ with subtest("six hosts with a leader, an automatic VM on each, and a manual one
 
 for number in range(1, rounds + 1):
     time_limit(ROUND_TIMEOUT)
+    if number == FIXED_ROUNDS + 1:
+        choices.seed(seed)
     happened = [(host, choices.choices(list(MISFORTUNES), WEIGHTS)[0]) for host in choose_victims(choices)]
     told = ", ".join(f"{host.name} {what}" for host, what in happened)
     with subtest(f"round {number}: {told}"):

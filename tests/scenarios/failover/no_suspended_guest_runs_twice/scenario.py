@@ -1,7 +1,7 @@
 """Outages that end around the fence's deadlines never let two copies execute, and lose no acknowledged write.
 
 A round has one outage, and may disturb the victim in the middle of it. BLIXARD_ROUNDS sets the number of rounds, and
-BLIXARD_SEED all choices.
+BLIXARD_SEED the choices after the fixed rounds.
 """
 
 import collections
@@ -21,8 +21,9 @@ JITTER = 0.8
 
 hosts = [gamma, alpha, beta]
 ledger = Ledger(hosts, LEDGER, is_always_busy=True)
-# This seed has one outage until the failover, and one until the lease's expiry.
-rounds, seed = rounds_and_seed(rounds=2, seed=31)
+# The first rounds always have one outage until the failover, and one until the lease's expiry.
+FIXED_ROUNDS, FIXED_SEED = 2, 31
+rounds, seed = rounds_and_seed(rounds=FIXED_ROUNDS + 1)
 counts = collections.Counter()
 
 
@@ -62,7 +63,7 @@ def settle():
     wait_for("the leases", lambda: [node["lease"] for node in status(gamma)["nodes"]], lambda seen: seen == ["armed"] * 3)
 
 
-choices = random.Random(seed)
+choices = random.Random(FIXED_SEED)
 
 with subtest("a guest writes records, with a copy in sync"):
     start_all()
@@ -71,6 +72,8 @@ with subtest("a guest writes records, with a copy in sync"):
 
 for number in range(1, rounds + 1):
     time_limit(ROUND_TIMEOUT)
+    if number == FIXED_ROUNDS + 1:
+        choices.seed(seed)
     instance = choices.choices(INSTANCES, [3, 1])[0]
     outage = choices.choice(list(OUTAGES))
     deadline = choices.choices(list(DEADLINES), [3, 3, 1])[0]

@@ -35,7 +35,7 @@ ROUND_TIMEOUT = 300
 RESYNC_WAIT = 8
 
 steps = int(os.environ.get("BLIXARD_STEPS", "1"))
-rounds, seed = rounds_and_seed(rounds=2, seed=4)
+rounds, seed = rounds_and_seed(rounds=2)
 counts = collections.Counter()
 hosts = [alpha, beta, gamma]
 power = Power(hosts)

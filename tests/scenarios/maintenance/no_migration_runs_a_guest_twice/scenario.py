@@ -1,7 +1,7 @@
 """Whatever fails at whichever step of a migration, the guest never runs twice and keeps every acknowledged record.
 
-A round migrates a guest that writes to a replicated volume, and injects one fault at a random step. BLIXARD_ROUNDS sets the
-number of rounds, and BLIXARD_SEED all choices.
+A round migrates a guest that writes to a replicated volume, and injects one random fault, at each step in turn.
+BLIXARD_ROUNDS sets the number of rounds, and BLIXARD_SEED all choices.
 """
 
 import collections
@@ -20,8 +20,6 @@ POLL_INTERVAL = 0.002
 
 hosts = [gamma, alpha, beta]
 power = Power([alpha, beta])
-# This seed has faults at the request, the pause and the handover.
-rounds, seed = rounds_and_seed(rounds=3, seed=23)
 counts = collections.Counter()
 
 
@@ -80,6 +78,7 @@ STEPS = {
     "the pause": (lambda roles: is_held(roles[SOURCE]), 0.03),
     "the handover": (lambda roles: False, 0.3),
 }
+rounds, seed = rounds_and_seed(rounds=len(STEPS))
 
 
 def count_handovers():
@@ -117,7 +116,8 @@ with subtest("a guest writes records, with a copy in sync"):
 
 for number in range(1, rounds + 1):
     time_limit(ROUND_TIMEOUT)
-    fault, step = choices.choice(list(FAULTS)), choices.choice(list(STEPS))
+    fault = choices.choice(list(FAULTS))
+    step = list(STEPS)[(number - 1) % len(STEPS)]
     delay = choices.uniform(0, STEPS[step][1])
     source, target, _ = roles
     with subtest(f"round {number}, from {source.name}: {fault}, {delay:.3f} s after {step}"):

@@ -21,7 +21,7 @@ HOSTS = ["192.168.1.1", "192.168.1.2"]
 FLOATING = {"db": [services.FLOATING]}
 PREFIXES = ["192.168.1.0/24", "192.168.1.128/25", "192.168.1.150", "10.80.0.0/24", "10.80.0.2", "fd00::/64", "fd00::100"]
 
-rounds, seed = rounds_and_seed(rounds=6, seed=1)
+rounds, seed = rounds_and_seed(rounds=6)
 draw = random.Random(seed)
 time_limit(200 + 10 * rounds)
 hosts = [alpha, beta]

@@ -2,7 +2,7 @@
 
 A round has a disturbance, a power failure, or one after the other. Both are aimed at the primary and the standby of one
 of the two VMs. Then everything is repaired, and both VMs must write again with equal copies. BLIXARD_ROUNDS sets the number
-of rounds, and BLIXARD_SEED all choices.
+of rounds, and BLIXARD_SEED the choices after the fixed rounds.
 """
 
 import collections
@@ -21,8 +21,9 @@ ROUND_TIMEOUT = 180
 hosts = [gamma, alpha, beta]  # the first one never loses power, so it answers for the cluster
 power = Power([alpha, beta])
 ledgers = {instance: Ledger(hosts, instance, is_always_busy=True) for instance in SYNCS_EVERY_WRITE}
-# This seed cuts the power during a resync, and with a copy in sync.
-rounds, seed = rounds_and_seed(rounds=2, seed=19678)
+# The first rounds always cut the power during a resync, and with a copy in sync.
+FIXED_ROUNDS, FIXED_SEED = 2, 19678
+rounds, seed = rounds_and_seed(rounds=FIXED_ROUNDS + 1)
 counts = collections.Counter()
 failovers = {"until the hypervisor starts": [], "until the first acknowledged write": []}  # seconds
 
@@ -187,7 +188,7 @@ def print_summary():
         print(f"  {instance}: {ledger.acknowledged} acknowledged records, {len(ledger.runs)} starts", flush=True)
 
 
-choices = random.Random(seed)
+choices = random.Random(FIXED_SEED)
 
 with subtest("two VMs write records, each with a copy in sync"):
     start_all()
@@ -195,6 +196,8 @@ with subtest("two VMs write records, each with a copy in sync"):
 
 for number in range(1, rounds + 1):
     time_limit(ROUND_TIMEOUT)
+    if number == FIXED_ROUNDS + 1:
+        choices.seed(seed)
     instance = choices.choice(list(ledgers))
     disturbance = choose(choices, DISTURBANCES)
     outage = choose(choices, OUTAGES, NO_OUTAGE if disturbance in (NONE, RESYNC) else None)
