@@ -48,7 +48,9 @@ async fn a_previously_current_manifest_stays_pending_until_a_user_accepts_it() {
     for expected in ["cluster.servers: 1 → 3", "a-0"] {
         assert!(pending.diff.iter().any(|line| line.contains(expected)), "{:?}", pending.diff);
     }
-    assert!(status.problem_details.iter().any(|problem| problem.code == "manifest-overridden"));
+    let overridden = status.problem_details.iter().find(|problem| problem.code == "manifest-overridden").unwrap();
+    assert_eq!(overridden.severity, "notice");
+    assert!(overridden.hint.contains("to undo it, run `blixard manifest accept alpha`"), "{}", overridden.hint);
 
     let mut client = agent.client().await;
     let wrong = AcceptManifestRequest { node: "beta".to_owned() };

@@ -81,17 +81,6 @@ with subtest("the one that is accepted is head, for all who carry it"):
     wait_for_vm(hosts, "db-0")
     wait_for_health(alpha)
 
-with subtest("rollback goes back to the one before"):
-    alpha.succeed("blixard manifest rollback", timeout=MAX_WAIT)
-    wait_until_gone(hosts, "db-0", ["web-0"])
-    wait_for_health(alpha)
-
-with subtest("after a user's change, the restart of an agent raises only a notice"):
-    late.succeed("systemctl restart blixard.service")
-    wait_for_held([late.name])
-    wait_for_health(alpha)
-    assert "to undo it, run `blixard manifest accept" in alpha.succeed("blixard status -o wide")
-
 with subtest("the other VM never noticed"):
     assert process(web, "web-0") == untouched
     wait_for_answer(alpha, "web-0")

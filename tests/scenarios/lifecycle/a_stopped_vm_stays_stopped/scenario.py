@@ -1,6 +1,9 @@
 """An operator stops, starts and restarts a declared VM. A switch does not start a stopped VM."""
 
+from responders import replace_guests
+
 hosts = [alpha]
+replace_guests(hosts)
 
 with subtest("two VMs run"):
     start_all()

@@ -1,11 +1,13 @@
 """Hosts are upgraded one by one, and can all go back, until something needs the later feature level: no VM notices any of it."""
 
 from manifests import amend
+from responders import replace_guests
 
 # The newest one of the agent; blixard-next has one more.
 LEVEL = 10
 
 hosts = [alpha, beta, gamma]
+replace_guests(hosts)
 instances = ["web-0", "web-1", "web-2"]
 
 

@@ -4,8 +4,10 @@ What NixOS's switch-to-configuration does is done here by its rules, to the unit
 """
 
 import switching
+from responders import replace_guests
 
 hosts = [alpha, beta, gamma]
+replace_guests(hosts)
 UNITS = "/etc/systemd/system"
 # Of the profile `default`: how long a lease is, and how long everything may take to be dead after that.
 LEASE, KILL = 10, 5

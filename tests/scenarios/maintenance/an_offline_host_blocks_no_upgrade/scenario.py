@@ -1,9 +1,12 @@
 """A host that is off keeps the feature level where it is, and nothing else; the level rises once a person says it is dead."""
 
+from responders import replace_guests
+
 # The newest one of the agent; blixard-next has one more.
 LEVEL = 10
 
 hosts = [alpha, beta, gamma]
+replace_guests(hosts)
 instances = ["web-0", "web-1", "web-2"]
 
 

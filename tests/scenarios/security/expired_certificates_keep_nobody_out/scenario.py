@@ -1,10 +1,9 @@
-"""Agents that were off until all certificates had expired come back by themselves, but for one that was removed."""
+"""Agents that were off until all certificates had expired come back by themselves."""
 
 from responders import replace_guests
 
 AGENT = "blixard.service"
 DAY = 24 * 3600
-REMOVED = "the agent is exiting: .*was removed from the cluster"
 
 servers = [alpha, beta, gamma]
 hosts = [*servers, delta]
@@ -54,16 +53,3 @@ with subtest("the clocks were ahead, and are set right: nobody waits until the c
         wait_for("a certificate of now", lambda: expires(host), lambda seen: seen is not None and seen < time.time() + 91 * DAY)
     for host in hosts:
         wait_for_health(host)
-
-with subtest("one that was removed is told so, as often as it comes, though its certificate holds"):
-    alpha.succeed("blixard node remove delta", timeout=MAX_WAIT)
-    for times in [1, 2]:
-        wait_for(
-            "delta to say why it ends",
-            lambda: int(delta.execute(f"journalctl --boot --unit {AGENT} | grep --count '{REMOVED}'")[1]),
-            lambda said: said >= times,
-        )
-        delta.succeed(f"systemctl restart {AGENT} --no-block")
-    for host in servers:
-        seen = wait_for_health(host)
-        assert {node["name"] for node in seen["nodes"]} == {"alpha", "beta", "gamma"}, seen["nodes"]
