@@ -26,6 +26,8 @@ AS_ROOT = "as_root_"
 # Several times what the slowest program takes on two busy cores.
 LIMIT_SECONDS = 15 * 60
 TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", str(LIMIT_SECONDS)]
+# The tests of the core never wait. They run in the background, where their wall time depends on the other jobs.
+CPU_LIMIT = [shutil.which("prlimit") or "prlimit", f"--cpu={LIMIT_SECONDS}"]
 # bubblewrap does not wait for its own first process, so the CPU time of the tests would not be counted.
 FIRST_PROCESS = ["--as-pid-1", "/bin/sh", "-c", '"$@"; exit', "sh"]
 STDENV = """
@@ -116,9 +118,10 @@ def run_restricted(program: Path, arguments: list[str]) -> int:
     environment |= {"HOME": "/build", "TMPDIR": "/build", "PATH": "/inputs/path", "TERM": "xterm-256color", "TZ": "UTC"}
     bwrap = shutil.which("bwrap") or sys.exit("cannot find bwrap\nhint: install bubblewrap")
     rules = seccomp_filter()
+    limit = CPU_LIMIT if Path.cwd().name == "core" else TIMEOUT
     with tempfile.TemporaryDirectory(prefix="blixard-builder-") as scratch:
         command = [
-            *TIMEOUT, bwrap, "--unshare-user", "--unshare-ipc", "--unshare-net", "--unshare-pid", "--unshare-uts",
+            *limit, bwrap, "--unshare-user", "--unshare-ipc", "--unshare-net", "--unshare-pid", "--unshare-uts",
             "--uid", "1000", "--gid", "100", "--cap-drop", "ALL", "--hostname", "localhost", "--seccomp", str(rules),
             "--die-with-parent", "--new-session", *mounts(Path(scratch), program), *FIRST_PROCESS, str(program), *arguments,
         ]

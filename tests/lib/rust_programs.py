@@ -12,9 +12,9 @@ class Program:
     target: str  # "lib", "bin" or the name of an integration test
     path: Path
 
-    def rank(self) -> tuple[bool, bool, int]:
-        """Puts long programs first. Those of the core have no timeouts, so they go last, next to the builds."""
-        return self.crate.name == "core", self.target in ("lib", "bin"), -self.path.stat().st_size
+    def rank(self) -> tuple[bool, int]:
+        """Puts long programs first."""
+        return self.target in ("lib", "bin"), -self.path.stat().st_size
 
 
 def main() -> None:

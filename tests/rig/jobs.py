@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from weights import CPUS, weight_of
+from weights import CPUS, is_background, weight_of
 
 SCENARIO = "scenario "  # the prefix of a scenario's job name
 # How much of a failed job's output is shown.
@@ -25,6 +25,8 @@ PANIC_LINES = 100
 TAIL_LINES = 160
 SUBTEST_LINES = 2
 PASSED_SUBTEST = "  ✓ "
+# What a test prints if it cannot run on this machine.
+SKIPPED = re.compile(r"^skipped .+: .+$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -70,12 +72,24 @@ def next_job(waiting: Sequence[Job], running: Sequence[Job], cpus: int) -> Job |
 
     A job starts once half of its weight fits, which keeps the total as close to `cpus` as possible. Only a job that
     waits for its prerequisite is overtaken.
+
+    One background job always runs besides, and uses the CPU time in which the others wait. Further ones start only
+    when no other job is ready.
     """
     unfinished = {job.name for job in (*waiting, *running)}
-    first = next((job for job in waiting if job.prerequisite not in unfinished), None)
-    if first and running and sum(job.weight for job in running) + first.weight / 2 > cpus:
-        return None
-    return first
+    ready = [job for job in waiting if job.prerequisite not in unfinished]
+    background = next((job for job in ready if is_background(job.name)), None)
+    foreground = next((job for job in ready if not is_background(job.name)), None)
+
+    if background and not any(is_background(job.name) for job in running):
+        return background
+    if foreground:
+        return foreground if fits(foreground, [job for job in running if not is_background(job.name)], cpus) else None
+    return background if background and fits(background, running, cpus) else None
+
+
+def fits(job: Job, others: Sequence[Job], cpus: int) -> bool:
+    return not others or sum(other.weight for other in others) + job.weight / 2 <= cpus
 
 
 def run_jobs(jobs: Sequence[Job], logs: Path, cpus: int = CPUS) -> Iterator[Result]:
@@ -101,11 +115,12 @@ def run_jobs(jobs: Sequence[Job], logs: Path, cpus: int = CPUS) -> Iterator[Resu
 
 
 def describe(result: Result) -> str:
-    """Returns the report of a job. That of a failure includes its output, and the commands that repeat it."""
+    """Returns the report of a job, with the tests that it skipped. A failure has its output, and how to repeat it."""
     job = result.job
     usage = result.cpu_seconds / result.seconds if result.seconds else 0
     cost = f"{result.seconds:.0f} s, {result.cpu_seconds:.0f} CPU s, usage {usage:.2f}, weight {job.weight:g}"
     lines = [f"{'ok' if result.passed else 'FAILED':7} {job.name} ({cost})"]
+    lines += SKIPPED.findall(result.output)
     # A longer randomised run ends with its statistics.
     if not result.passed or (job.name.startswith(SCENARIO) and "BLIXARD_ROUNDS" in os.environ):
         lines += [f"        {line}" for line in excerpt(result.output)]

@@ -7,7 +7,7 @@ from fnmatch import filter as matching
 from pathlib import Path
 
 from catalog import scenario_directories
-from jobs import SCENARIO, Job, Result, excerpt, next_job, repeat_commands, run_jobs
+from jobs import SCENARIO, Job, Result, describe, excerpt, next_job, repeat_commands, run_jobs
 from weights import ALONE, WEIGHTS
 
 
@@ -40,6 +40,18 @@ class Admission(unittest.TestCase):
         other = Job("other", [], 1)
         self.assertEqual(next_job([Job("test", [], 1, "build"), other], [Job("build", [], 1)], cpus=2), other)
 
+    def test_one_background_job_runs_beside_a_full_queue(self) -> None:
+        first, second = Job("build of one", [], 1), Job("build of two", [], 1)
+        scenario, full = Job("scenario", [], 1), Job("full", [], 2)
+        self.assertEqual(next_job([scenario, first, second], [full], cpus=2), first)
+        self.assertIsNone(next_job([scenario, second], [full, first], cpus=2))
+
+    def test_a_background_job_takes_no_room_from_the_others(self) -> None:
+        first, second = Job("build of one", [], 1), Job("build of two", [], 1)
+        alone = Job("scenario", [], ALONE)
+        self.assertEqual(next_job([second, alone], [first], cpus=2), alone)
+        self.assertEqual(next_job([second], [first], cpus=2), second)
+
     def test_no_weight_names_a_missing_scenario(self) -> None:
         names = [SCENARIO + name for name in scenario_directories()]
         self.assertEqual([it for it in WEIGHTS if it.startswith(SCENARIO) and not matching(names, it)], [])
@@ -56,6 +68,11 @@ class Results(unittest.TestCase):
                       Job("hosts", ["echo", "rig: used 12.5 CPU seconds"], 1))
         self.assertGreater(results["child"].cpu_seconds, 0.19)
         self.assertEqual(results["hosts"].cpu_seconds, 12.5)
+
+    def test_a_job_that_passes_names_the_tests_that_it_skipped(self) -> None:
+        output = "test a_skipped_step ... ok\nskipped XFS: cannot find mkfs.xfs\ntest b ... ok\n"
+        report = describe(Result(Job("tests", [], 1), passed=True, output=output))
+        self.assertEqual(report.splitlines()[1:], ["skipped XFS: cannot find mkfs.xfs"])
 
     def test_a_panic_in_the_middle_of_a_long_output_is_shown(self) -> None:
         shown = excerpt("line\n" * 500 + "thread 'a' panicked at a.rs:1:\nthe cause\n" + "line\n" * 500)

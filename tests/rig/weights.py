@@ -32,6 +32,14 @@ WEIGHTS: dict[str, float] = {
     "*": 1,
 }
 
+# These jobs only compute, and have no deadline. The rig's hosts have eight times their priority, so they delay no scenario.
+BACKGROUND = ["build of *", "Rust tests of core/*", "Rust doctests"]
+
+
+def is_background(name: str) -> bool:
+    """Returns whether the job with this name may run beside a full queue."""
+    return any(fnmatchcase(name, pattern) for pattern in BACKGROUND)
+
 
 def weight_of(name: str) -> float:
     """Returns the weight of the job with this name."""
