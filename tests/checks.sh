@@ -1,94 +1,4 @@
-# Sourced by tests/quick, tests/all and each of their jobs, after needs.sh: the checks that they share, and how results are
-# reported.
-
-target=${CARGO_TARGET_DIR:-$PWD/target}
-tab=$(printf '\t')
-# The job that scenarios wait for, if it is queued.
-extras="builds for the scenarios"
-# Warnings fail the build only with this release, which CI uses: each new one adds lints.
-pinned_rust=1.95
-# If set, the name of the only check to run.
-only=
-
-# Starts a run, with no results and an empty queue.
-begin() {
-  scratch=$(mktemp -d)
-  trap 'rm -rf "$scratch"' EXIT
-  results=$scratch/results
-  queue=$scratch/queue
-  touch "$results" "$queue"
-  as_owner mkdir -p "$target/test-logs"
-  started=$(date +%s)
-}
-
-# report LINE: prints a result and records it for the summary.
-report() { printf '%s\n' "$1" | tee -a "$results"; }
-
-# job PREREQUISITE NAME COMMAND...: prints a job for run_jobs. The command sees only exported variables.
-job() (
-  printf '%s\t' "$2" "$1" "$here/lib/job"
-  shift 2
-  IFS=$tab
-  printf '%s\n' "$*"
-)
-
-# Runs the jobs on standard input and reports each. Fails if one of them fails.
-run_jobs() {
-  python3 -B "$here/rig/jobs.py" "$target/test-logs" "$results" && return
-  grep -q '^FAILED ' "$results" || report "FAILED  the queue exited before running all jobs"
-  return 1
-}
-
-# step NAME COMMAND...: runs one job now.
-step() { job "" "$@" | run_jobs; }
-
-# check NAME COMMAND...: runs one job now, unless another check was selected.
-check() {
-  [ "${only:-$1}" = "$1" ] || return 0
-  step "$@"
-}
-
-# enqueue NAME COMMAND...: adds a job for run_queue. tests/rig/weights.py has its weight.
-enqueue() { enqueue_after "" "$@"; }
-
-# enqueue_after PREREQUISITE NAME COMMAND...
-enqueue_after() { job "$@" >>"$queue"; }
-
-run_queue() { run_jobs <"$queue"; }
-
-skip() { [ -n "$only" ] || report "skipped $1: $2"; }
-
-# record_time NAME SINCE: prints the time of a phase, and records it for the summary.
-record_time() {
-  seconds=$(($(date +%s) - $2))
-  report "$(printf 'time    %2d:%02d  %s' $((seconds / 60)) $((seconds % 60)) "$1")"
-}
-
-# phase NAME COMMAND...: runs the command, and reports its time.
-phase() {
-  phase_name=$1
-  phase_began=$(date +%s)
-  shift
-  "$@"
-  phase_status=$?
-  record_time "$phase_name" "$phase_began"
-  return "$phase_status"
-}
-
-# Prints the summary, and fails if any check has failed.
-summarise() {
-  count() { grep -c "^$1 " "$results"; }
-  record_time total "$started" >/dev/null
-  echo
-  for kind in time skipped FAILED repeat; do grep "^$kind " "$results"; done
-  echo "$(count ok) passed, $(count FAILED) failed, $(count skipped) skipped"
-  [ "$(count FAILED)" = 0 ]
-}
-
-has_component() {
-  run_cargo "$1" --version >/dev/null 2>&1 ||
-    { PATH="${HOME:-/root}/.cargo/bin:$PATH" rustup component add "$2" && run_cargo "$1" --version; } >/dev/null 2>&1
-}
+# Sourced by tests/all and each of its jobs, after queue.sh: the checks that are not scenarios.
 
 install_programs() (
   need_build
@@ -156,14 +66,29 @@ static_checks() {
   install_prometheus
   check "alert rules" env PATH="$prometheus_tools:$PATH" promtool test rules "$here/lib/alerts.yml"
   if run_cargo deny --version >/dev/null 2>&1; then
-    # Skip the advisories: their database may be unreachable.
+    # A new advisory must not fail an unrelated change, so the GitHub workflow checks those in a job of its own.
     check "dependencies" run_cargo deny --locked check bans licenses sources
   else
     skip "dependencies" "cargo deny is not installed, and takes minutes to build (cargo install cargo-deny --locked)"
   fi
 }
 
-has_pinned_rust() { run_cargo --version | grep -qF "cargo $pinned_rust."; }
+evaluation_checks() {
+  if nix-instantiate --find-file nixpkgs/nixos microvm/nixos-modules >/dev/null 2>&1; then
+    check "evaluation-only flake checks" "$here/lib/evaluate"
+    check "evaluation of surveyed hosts" python3 "$here/lib/check_survey.py"
+  else
+    skip "evaluation-only flake checks and surveyed hosts" "they need NIX_PATH=nixpkgs=DIR:microvm=DIR, with the sources in flake.lock"
+  fi
+}
+
+flake_check() {
+  if [ -e /etc/NIXOS ]; then
+    check "nix flake check" nix --extra-experimental-features 'nix-command flakes' flake check
+  else
+    skip "nix flake check" "this isn't NixOS; it builds NixOS VMs, and runs in them some of the scenarios that run here on the rig"
+  fi
+}
 
 # lint COMMAND...: a build that must have no warnings. cargo replays cached warnings, each with its location after an arrow.
 lint() {
@@ -173,19 +98,14 @@ lint() {
   [ "$status" = 0 ] && ! { has_pinned_rust && printf '%s\n' "$said" | grep -q '^ *--> '; }
 }
 
-build_tests() {
-  if has_component clippy clippy; then
-    # clippy's compiler also produces binaries. `cargo clippy` would compile each dependency a second time.
-    export RUSTC_WORKSPACE_WRAPPER=clippy-driver
-  else
-    skip "clippy" "cargo clippy is not installed (rustup component add clippy)"
-  fi
-  has_pinned_rust || skip "warnings as errors" "they are errors only with Rust $pinned_rust"
-  step "build and clippy" lint run_cargo build --profile test --workspace --all-targets --locked
+# build_with TARGET_OPTION...: fails only if the tests cannot run. A warning is reported as a failure, but does not stop them.
+build_with() {
+  has_clippy || skip "clippy" "it needs Rust $pinned_rust with clippy (rustup toolchain install $pinned_rust)"
+  step "build and clippy" lint shared_cargo build "$@" || shared_cargo build "$@" >/dev/null 2>&1
 }
 
 list_rust_programs() {
-  messages=$(run_cargo test --workspace --locked --no-run --message-format json-render-diagnostics) &&
+  messages=$(shared_cargo test --no-run --message-format json-render-diagnostics) &&
     printf '%s\n' "$messages" | python3 "$here/lib/rust_programs.py" >"$1"
 }
 
@@ -195,13 +115,14 @@ rust_program() {
   cd "$1" && shift && as_owner env PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}" "$@"
 }
 
-# enqueue_rust_tests [TEST_OPTION...]: adds a job for each program in which the options select a test.
-enqueue_rust_tests() {
+# Lists the test programs, and sets the `runner` and the `excluded` tests for this machine.
+prepare_rust_tests() {
   step "list of the Rust tests" list_rust_programs "$scratch/programs" || return
   # The machine's restic may be older than the tests require, so they get that of the rig's hosts.
   run_rig "$here/rig/image.py" | { read -r image && as_root install -CD "$image/root/usr/bin/restic" "$target/restic/restic"; }
+  excluded=
   if [ "$(as_owner id -u)" != 0 ]; then
-    set -- "$@" --skip=as_root_
+    excluded=as_root_
     skip "the Rust tests named as_root_*" "they mount a file system, which requires root"
   fi
   runner=$here/lib/like_nix_builder.py
@@ -209,6 +130,14 @@ enqueue_rust_tests() {
     runner=env
     skip "a Nix builder's restrictions for the Rust tests" "this user cannot create user namespaces"
   fi
+}
+
+# enqueue_rust_tests NAME_SUFFIX [TEST_OPTION...]: adds a job for each program in which the options select a test.
+enqueue_rust_tests() {
+  [ -e "$scratch/programs" ] || prepare_rust_tests || return
+  suffix=$1
+  shift
+  set -- "$@" ${excluded:+"--skip=$excluded"}
   cpus=$((($(nproc) + 1) / 2))
   while IFS=$tab read -r name directory program; do
     listed=$("$program" "$@" --list --format terse) && [ -z "$listed" ] && continue
@@ -217,18 +146,31 @@ enqueue_rust_tests() {
       core/*) threads=$cpus ;;
       *) threads=$((3 * cpus)) ;;
     esac
-    enqueue "Rust tests of $name" rust_program "$directory" "$runner" "$program" "$@" --test-threads "$threads"
+    enqueue "Rust tests of $name$suffix" rust_program "$directory" "$runner" "$program" "$@" --test-threads "$threads"
   done <"$scratch/programs"
 }
 
-enqueue_doctests() { enqueue "Rust doctests" run_cargo test --workspace --locked --no-fail-fast --doc; }
-
-# enqueue_scenarios [NAME...]
-enqueue_scenarios() {
-  names=$(run_rig "$here/rig" --list "$@") || {
-    report "FAILED  scenarios: the rig cannot list them
-repeat  tests/all --scenarios $*"
-    return 1
-  }
-  for name in $names; do enqueue_after "$extras" "scenario $name" run_rig "$here/rig" "$name"; done
+enqueue_packaging_checks() {
+  enqueue "Rust doctests" shared_cargo test --no-fail-fast --doc
+  enqueue "build of the benchmarks" lint shared_cargo build --bench '*'
+  enqueue "release tarball" "$here/lib/release" "$target/debug/blixard"
+  enqueue "source of the Nix package" python3 "$here/lib/check_sources.py"
+  enqueue "NixOS guests fit their test hosts" python3 "$here/lib/check_fit.py"
 }
+
+enqueue_next_level() {
+  enqueue "build of next-level" lint "$here/build" next-level
+  enqueue_after "build of next-level" "format of the next feature level" sh -c '"$(cat "$0")"' "$target/debug/next-format"
+}
+
+enqueue_history_checker() {
+  enqueue "build of checker" lint "$here/build" checker
+  enqueue_after "build of checker" "history checker" \
+    lint linting_cargo test --manifest-path agent/history/checker/Cargo.toml --locked --target-dir "$target"
+}
+
+# By itself, the rig would take a release build if that is newer.
+run_scenario() (
+  BLIXARD_BIN=${BLIXARD_BIN:-$target/debug/blixard}
+  run_rig "$here/rig" "$1"
+)

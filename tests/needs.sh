@@ -1,8 +1,12 @@
-# Sourced by tests/demo and tests/all: what they need from the machine. Runs in any POSIX shell.
+# Sourced by the test scripts: what they need from the machine, and how they run cargo. Runs in any POSIX shell.
 
-# Incremental compilation slows a first build by a sixth, so it is used only if the target directory already has its cache.
-# cargo creates the directory even without it, and a change of this setting rebuilds the workspace.
-[ -n "$(ls -A "${CARGO_TARGET_DIR:-$here/../target}/debug/incremental" 2>/dev/null)" ] || export CARGO_INCREMENTAL=0
+# Incremental compilation slows a first build by a sixth, so it is used only on request, or if the target directory already has
+# its cache. cargo creates the directory even without it, and a change of this setting rebuilds the workspace.
+[ -n "$(ls -A "${CARGO_TARGET_DIR:-$here/../target}/debug/incremental" 2>/dev/null)" ] ||
+  export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+
+# Only this release runs clippy and fails on warnings, because each new one adds lints. CI uses it.
+pinned_rust=1.95
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -23,6 +27,30 @@ as_owner() {
 }
 
 run_cargo() { as_owner cargo "$@"; }
+
+# has_component SUBCOMMAND COMPONENT: succeeds if cargo has the subcommand, or rustup can add it.
+has_component() {
+  run_cargo "$1" --version >/dev/null 2>&1 ||
+    { PATH="${HOME:-/root}/.cargo/bin:$PATH" rustup component add "$2" && run_cargo "$1" --version; } >/dev/null 2>&1
+}
+
+has_pinned_rust() { run_cargo --version | grep -qF "cargo $pinned_rust."; }
+
+has_clippy() { has_pinned_rust && has_component clippy clippy; }
+
+# linting_cargo ARGUMENT...: compiles with clippy's compiler. A separate `cargo clippy` would compile each dependency again.
+linting_cargo() (
+  if has_clippy; then export RUSTC_WORKSPACE_WRAPPER=clippy-driver; fi
+  run_cargo "$@"
+)
+
+# shared_cargo build|test [OPTION...]: the one build that all scripts share. cargo compiles everything again for another
+# profile or compiler, and for another selection of packages, which changes the features of their dependencies.
+shared_cargo() (
+  subcommand=$1
+  shift
+  linting_cargo "$subcommand" --profile test --workspace --locked "$@"
+)
 
 # The rig, with the agent that cargo built.
 run_rig() {
@@ -65,6 +93,16 @@ need_build() {
     say "Rust 1.90 or newer is missing, and Debian 12 has an older one: install it with rustup, then run this again."
     exit 1
   fi
+}
+
+# Builds the release tarball in the current directory, installs it until the script exits, and exports its BLIXARD_BIN.
+install_release() {
+  need_build
+  run_cargo build --release --locked
+  prefix=$(mktemp -d)
+  trap 'rm -rf "$prefix"' EXIT
+  "$here/lib/release" "${CARGO_TARGET_DIR:-target}/release/blixard" "$prefix"
+  export BLIXARD_BIN="$prefix/bin/blixard"
 }
 
 # Installs ruff, mypy, a browser driver and a trace collector in cargo's target directory, and sets `python_tools`.
@@ -120,6 +158,9 @@ install_prometheus() {
     for package in *.deb; do dpkg-deb --extract "$package" . && rm "$package" || exit; done
   )
 } >&2
+
+# The scenarios of the web UI fail without it.
+install_browser() { command -v chromium >/dev/null || (need chromium-headless-shell=chromium-headless-shell); }
 
 # Dependencies for running hosts.
 need_rig() {

@@ -2,7 +2,6 @@
 
     python3 tests/rig                            every scenario of tests/all, side by side
     python3 tests/rig CLAIM...                   these
-    python3 tests/rig --list [SCENARIO...]       print their names, in the order in which they start
     python3 tests/rig --kvm [SCENARIO...]        the scenarios of tests/kvm, or these of them, one at a time
     python3 tests/rig --hosts-of SCENARIO FILE.py
                                                  run a script on the hosts of a scenario, in place of its scenario.py
@@ -23,21 +22,17 @@ from cache import CACHE
 from catalog import on_request
 from driver import measure, prepare, run_scenario, run_script
 from host import shell_in
-from install import agent_binary, claims, parts, script
+from install import agent_binary, claims, parts
 from isolation import find_host, is_isolated, isolate
 from jobs import SCENARIO, Job, describe, run_jobs
-from weights import ALONE, weight_of
-
-
-def in_order(scenarios: list[str]) -> list[str]:
-    """Sorts long scripts first, so that short ones fill the gaps. Those that run alone go last, when the queue is empty."""
-    return sorted(scenarios, key=lambda name: (weight_of(SCENARIO + name) == ALONE, -script(name).stat().st_size))
+from selection import Suite
+from weights import weight_of
 
 
 def run_all(scenarios: list[str]) -> list[str]:
     """Runs the scenarios through the queue, and returns those that have failed."""
     jobs = [Job(SCENARIO + name, [sys.executable, sys.argv[0], name], weight_of(SCENARIO + name))
-            for name in in_order(scenarios)]
+            for name in Suite().in_order(scenarios)]
     failed = []
     for result in run_jobs(jobs, CACHE / "logs"):
         print(describe(result), flush=True)
@@ -66,9 +61,6 @@ def main(arguments: list[str]) -> int:
             prepare([scenario])
         isolate()
         return 0 if run_script(scenario, file, agent) else 1
-    only_lists = arguments[:1] == ["--list"]
-    if only_lists:
-        arguments = arguments[1:]
     option = arguments[:1] if arguments[:1] in (["--measure"], ["--kvm"]) else []
     run = measure if option == ["--measure"] else run_scenario
     if option:
@@ -79,9 +71,6 @@ def main(arguments: list[str]) -> int:
     unknown = set(asked) - set(known)
     if unknown:
         sys.exit(f"rig: there is no {', '.join(sorted(unknown))}; there are: {', '.join(known)}")
-    if only_lists:
-        print(*in_order(asked), sep="\n")
-        return 0
     agent = agent_binary(os.environ.get("BLIXARD_BIN"))
     if len(asked) == 1:
         if not is_isolated():

@@ -43,7 +43,7 @@ def example(name: str) -> Path:
 
 def upgrade(machine: Machine) -> None:
     """Switch the host to the build that understands one level more."""
-    build = _newest([TARGET / "debug/examples/blixard-next"], "tests/build")
+    build = _newest([TARGET / "debug/examples/blixard-next"], "tests/build next-level")
     if not os.path.exists(machine.path(NEXT_AGENT)):
         machine.copy_from_host(str(build), NEXT_AGENT)
     _switch(machine, AGENT, NEXT_AGENT)
