@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  # An advisory can appear without a commit.
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read
@@ -43,18 +46,36 @@ jobs:
           export NIX_PATH
           python3 tests/lib/check_install.py
 
-  all:
-    name: tests/all
+  tests:
+    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - tests/all --shard 1/3
+          - tests/all --shard 2/3
+          - tests/all --shard 3/3
+          - tests/tarball
     steps:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
       # The rig's hosts run Debian, so the agent must link against Debian's glibc.
-      - name: Run tests/all on Debian 12
+      - name: Run it on Debian 12
         run: |
           docker run --rm --init --privileged --cgroupns=host \
             --volume /dev:/dev --volume /tmp --volume /var/cache/blixard-rig \
             --volume "$PWD:/source" --workdir /source rust:1.95-bookworm \
-            sh -c 'apt-get update && apt-get install --yes --no-install-recommends npm && tests/all'
+            sh -c 'apt-get update && apt-get install --yes --no-install-recommends npm && ${{ matrix.command }}'
+
+  dependencies:
+    name: advisories, licences and sources
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: EmbarkStudios/cargo-deny-action@v2
