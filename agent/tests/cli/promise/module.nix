@@ -39,6 +39,7 @@ let
     below = a.below ++ b.below;
   };
   plain = genAttrs [
+    "anything"
     "attrs"
     "bool"
     "deferredModule"
@@ -148,7 +149,13 @@ let
       )
       ++ concatMap (part: declared "${name}${part.prefix}" part.options) value.type.below;
 
-  modules = map (file: import file nobody) (import (root + "/modules")).imports;
+  withImports =
+    file:
+    let
+      module = import file nobody;
+    in
+    [ module ] ++ concatMap withImports (builtins.filter builtins.isPath (module.imports or [ ]));
+  modules = concatMap withImports (import (root + "/modules")).imports;
   options = concatMap (
     module: declared "services.blixard" (module.options.services.blixard or { })
   ) modules;

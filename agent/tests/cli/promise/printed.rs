@@ -33,6 +33,7 @@ const JSON: &[(&str, &[&str])] = &[
     ("node ls", &[]),
     ("node show", &["NAME"]),
     ("plan", &["MANIFEST"]),
+    ("plan", &["--rehearse", "MANIFEST"]),
     ("status", &[]),
     ("task ls", &[]),
     ("task run", &["--memory", "32M", "--", "true"]),
@@ -43,11 +44,12 @@ const JSON: &[(&str, &[&str])] = &[
     ("vm show", &["NAME"]),
     ("vm stop", &["web"]),
     ("vm volumes", &[]),
+    ("volume verify", &["web-0", "--boot"]),
 ];
 /// The commands in `json.txt`: the tidy test checks that docs/reference/formats.md has a row for each of their fields.
 const BY_FIELD: [&str; 4] = ["events", "status", "task ls", "vm show"];
 /// Commands that print JSON only if the agent's response is not empty.
-const JSON_IF_NONEMPTY: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[])];
+const JSON_IF_NONEMPTY: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[]), ("volume jobs", &[])];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_json_output_is_compatible() {
@@ -86,13 +88,20 @@ async fn released_exit_statuses_keep_their_meaning() {
     let dir = tempfile::tempdir().unwrap();
     let [unhealthy, healthy] = start_mock_agents(dir.path());
     let wrong = write(dir.path(), "config.toml", "");
+    let manifest = write(dir.path(), "manifest.json", r#"{ "version": 1, "vms": {} }"#);
     let exit_status = |arguments: &[&str]| run(arguments).0;
+    let rehearse = |socket: &str| exit_status(&["plan", "--rehearse", &manifest, "--socket", socket]);
+    let boot_backup = |socket: &str| exit_status(&["volume", "verify", "web-0", "--boot", "--socket", socket]);
     let statuses = [
         ("blixard agent, its configuration is wrong", exit_status(&["agent", "--config", &wrong])),
         ("blixard agent, its disk is full or broken", blixard_daemon::agent::EXIT_DISK.into()),
         ("blixard check-manifest, the file is wrong", exit_status(&["check-manifest", &wrong])),
         ("blixard check-config, the file is wrong", exit_status(&["check-config", &wrong])),
         ("blixard doctor, no agent answers", exit_status(&["doctor", "--socket", "/nowhere"])),
+        ("blixard plan --rehearse, a VM has failed", rehearse(&unhealthy)),
+        ("blixard plan --rehearse, a VM was not rehearsed", rehearse(&healthy)),
+        ("blixard volume verify --boot, a backup has failed", boot_backup(&unhealthy)),
+        ("blixard volume verify --boot, a backup was not tested", boot_backup(&healthy)),
         ("blixard vm show, the VM is unknown", exit_status(&["vm", "show", "nobody", "--socket", &healthy])),
         ("blixard vm stop, it is accepted", exit_status(&["vm", "stop", "web", "--socket", &healthy])),
         ("blixard vm stop, the command line is wrong", exit_status(&["vm", "stop", "--wrong"])),
@@ -149,7 +158,12 @@ async fn serve_samples(listener: UnixListener, is_full: bool) {
             let protocols = protocols();
             let mut methods = protocols.services().flat_map(|service| service.methods().collect::<Vec<_>>());
             let method = methods.find(|method| method.full_name() == rpc_name).expect("api.proto defines the item");
-            let message = sample(&method.output(), is_full).encode_to_vec();
+            let mut message = sample(&method.output(), is_full);
+            // The CLI requests the result of a test copy only if its job has been running.
+            if is_full && method.name() == "StartVolumeJob" && starts_test_copy(method.input(), request).await {
+                message.set_field_by_name("state", Field::String("running".to_owned()));
+            }
+            let message = message.encode_to_vec();
             // A gRPC message is prefixed with a compression flag and its length.
             let length = u32::try_from(message.len()).expect("the length fits in the prefix").to_be_bytes();
             let trailers =
@@ -163,6 +177,11 @@ async fn serve_samples(listener: UnixListener, is_full: bool) {
         let http2 = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         tokio::spawn(http2.serve_connection(TokioIo::new(stream), service));
     }
+}
+
+async fn starts_test_copy(input: MessageDescriptor, request: http::Request<Incoming>) -> bool {
+    let body = request.into_body().collect().await.unwrap().to_bytes();
+    DynamicMessage::decode(input, &body[5..]).unwrap().has_field_by_name("trial")
 }
 
 /// Returns a message with every field set if `is_full`, otherwise with only the message-typed fields set.
