@@ -1,4 +1,4 @@
-mod mutations;
+mod mutated;
 
 use super::*;
 use crate::types::{Failover, Hypervisor, Priority, RestartPolicy};

@@ -17,6 +17,7 @@ use super::mutations::Mutation;
 use super::world::{DB, World, index_of};
 
 mod hints;
+mod mutations;
 mod seeds;
 pub mod survival;
 
