@@ -1,6 +1,7 @@
 """Incremental backups of a running database share their unchanged pieces, and each restores the rows of its own time."""
 
 ROWS = "SELECT item FROM orders ORDER BY rowid"
+IMAGE = "/var/lib/blixard/vms/shop-0/data.img"
 
 
 def back_up():
@@ -19,10 +20,18 @@ with subtest("a running database is backed up"):
     sql(alpha, "shop-0", "INSERT INTO orders VALUES ('first')")
     first = back_up()
 
-with subtest("the next backup shares the pieces that have not changed"):
+with subtest("the next backup links the unchanged pieces without reading them, and equals the image"):
     sql(alpha, "shop-0", "INSERT INTO orders VALUES ('second')")
+    # The rows do not depend on every changed piece, so the whole image is compared. The guest must not write meanwhile.
+    alpha.succeed("blixard ssh shop 'mount -o remount,ro /data'", timeout=MAX_WAIT)
     second = back_up()
-    assert alpha.succeed(f"find /srv/backup/shop-0/{second} -type f -links 2")
+    directory = f"/srv/backup/shop-0/{second}"
+    assert alpha.succeed(f"find {directory} -type f -links 2")
+    assert not json.loads(alpha.succeed(f"cat {directory}/backup.json"))["incremental"]["verified"]
+    assemble = 'for piece in *; do dd if="$piece" of=/run/data.img bs=2M seek="${piece%-*}" conv=notrunc; done'
+    alpha.succeed(f"truncate --reference {IMAGE} /run/data.img", f"cd {directory}/data.img; {assemble}")
+    alpha.succeed(f"cmp /run/data.img {IMAGE}")
+    alpha.succeed("blixard ssh shop 'mount -o remount,rw /data'", timeout=MAX_WAIT)
 
 with subtest("each backup restores its own rows"):
     sql(alpha, "shop-0", "INSERT INTO orders VALUES ('discarded')")
