@@ -4,6 +4,7 @@ import textwrap
 
 from block_layers import BlockLayers
 from findings import Findings
+from host_keys import host_key_settings
 from kernel_settings import kernel_settings
 from mounts import check_persistence, mount_settings, parse_fstab
 from nix_syntax import Settings, to_nix
@@ -15,11 +16,12 @@ def hardware_settings(sections: dict[str, str], findings: Findings) -> Settings:
     if sections["changed-since-boot"]:
         findings.warn("its mounts or kernel parameters have changed since it booted; compare with /run/booted-system")
     mounts = parse_fstab(sections["fstab"], findings)
-    check_persistence(mounts, sections["mount-units"].splitlines(), findings)
+    check_persistence(mounts, sections["mount-units"].splitlines(), sections["ssh-host-keys"].splitlines(), findings)
     layers = BlockLayers(sections, findings)
     kept = layers.account_for(mounts, declared_pools(sections, mounts))
     settings = mount_settings(kept, findings) | layers.settings | pool_settings(sections, mounts, findings)
     settings |= kernel_settings(sections, findings)
+    settings |= host_key_settings(sections, mounts, findings)
     if domains := search_domains(sections):
         settings["networking.search"] = domains
     return settings

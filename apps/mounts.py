@@ -20,7 +20,7 @@ GENERATED_PATH = re.compile(r"(^|=)/(nix/store|run|var/run|mnt-root|etc(?!/nixos
 REQUIRED_UNIT = re.compile(r"x-systemd\.requires=(?!/|network(-online)?\.target$|zfs-mount\.service$|.*\.mount$)")
 # The mount units of systemd and of NixOS itself.
 SYSTEM_MOUNT = re.compile(r"/(dev|proc|run|sys)/.*|/tmp|/var/lib/(machines|nfs/rpc_pipefs)")
-STATE_DIRECTORIES = ["/etc/ssh", "/var/lib/blixard", "/var/lib/nixos", "/var/lib/secrets"]
+STATE_DIRECTORIES = ["/var/lib/blixard", "/var/lib/nixos", "/var/lib/secrets"]
 
 
 @dataclass(frozen=True)
@@ -74,13 +74,17 @@ def mount_settings(mounts: list[Mount], findings: Findings) -> Settings:
     return settings | ({"swapDevices": Default(swaps)} if swaps else {})
 
 
-def check_persistence(mounts: list[Mount], unit_points: list[str], findings: Findings) -> None:
+def check_persistence(mounts: list[Mount], unit_points: list[str], host_keys: list[str], findings: Findings) -> None:
     """Finds the state that /etc/fstab alone does not bring back after a reboot."""
     if points := sorted({point for point in unit_points if not SYSTEM_MOUNT.fullmatch(point)}):
         findings.stop(f"units outside /etc/fstab mount {', '.join(points)}", "systemd.mounts, or its persistence module")
+
+    # host_keys.py reports the keys in /run.
+    key_directories = sorted({str(PurePosixPath(key).parent) for key in host_keys if not key.startswith("/run/")})
+    needed = [*(key_directories if host_keys else ["/etc/ssh"]), *STATE_DIRECTORIES]
     if not any(mount.point == "/" for mount in mounts):
         findings.stop("/etc/fstab has no root file system", "fileSystems")
-    elif lost := [path for path in STATE_DIRECTORIES if _mount_of(path, mounts).type in VOLATILE_TYPES]:
+    elif lost := [path for path in needed if _mount_of(path, mounts).type in VOLATILE_TYPES]:
         findings.stop(f"a tmpfs holds {', '.join(lost)}", "a persistence module that keeps these directories")
 
 

@@ -9,6 +9,11 @@ units=/etc/systemd/system
 contents() { for file; do [ ! -e "$file" ] || { cat "$file"; echo; }; done; }
 first_fields() { contents "$1" | sed -nE 's/^\s*([^#[:space:]]\S*).*/\1/p'; }
 resolvers() { contents /run/systemd/resolve/resolv.conf /etc/resolv.conf; }
+host_keys() {
+  contents /etc/ssh/sshd_config | sed -nE 's/^\s*HostKey[ =]+"?([^"]*[^" ])"?\s*$/\1/Ip' | while read -r key; do
+    readlink -e "$key" || true
+  done
+}
 
 section hardware; nixos-generate-config --show-hardware-config --no-filesystems
 section fstab; contents /etc/fstab
@@ -53,6 +58,8 @@ resolvers | sed -nE 's/^nameserver\s+([0-9a-fA-F.:]+).*/\1/p' | while read -r se
   printf '%s %s\n' "$server" "$(ip -oneline route get "$server" 2> /dev/null)"
 done
 section ssh-port; echo "${SSH_CONNECTION##* }"
+section ssh-host-keys; host_keys
+section mounted-host-keys; host_keys | while read -r key; do ! mountpoint -q "$key" || printf '%s\n' "$key"; done
 section host-id; od -A n -t x4 /etc/hostid 2> /dev/null || true
 
 switch=$system/bin/switch-to-configuration

@@ -37,6 +37,41 @@ describe_initrd() {
   unpack -i --to-stdout '*-initrd-crypttab' | emit initrd-crypttab
 }
 
+# binds SYSTEM PATH: succeeds if a unit of the system mounts or links the file, as those of impermanence do.
+binds() {
+  show "$1"/etc/systemd/system/persist-*.service "$1"/etc/systemd/system/*.mount |
+    sed -nE "s/^(Description=Bind mount or link .* to |Where=)'?([^']*)'?$/\2/p" | grep -xF -- "$2" > /dev/null
+}
+
+# Prints the file that has the content of an SSH host key once the system runs, or nothing if the switch removes the key.
+host_key_file() {
+  if [ -e "$system$1" ] || [ -e "$booted$1" ]; then
+    printf '%s\n' "$system$1"
+  elif binds "$system" "$1" || ! binds "$booted" "$1"; then
+    printf '%s\n' "$1"
+  fi
+}
+
+key_paths() { show "$1/etc/ssh/sshd_config" | sed -nE 's/^\s*HostKey[ =]+"?([^"]*[^" ])"?\s*$/\1/Ip'; }
+
+# Succeeds if a switch since the boot has stopped using this path of a key.
+was_replaced() {
+  current=${booted%/*}/current-system
+  [ -d "$current" ] && ! key_paths "$current" | grep -xF -- "$1" > /dev/null
+}
+
+# Prints a checksum and the path of each SSH host key of the system. The path stands in for the checksum of a missing key.
+host_keys() {
+  key_paths "$system" | while read -r key; do
+    file=$(host_key_file "$key")
+    if [ -f "$file" ]; then
+      printf '%s %s\n' "$(sha256sum < "$file" | cut -d ' ' -f 1)" "$key"
+    elif [ "$subject" = new ] || ! was_replaced "$key"; then
+      printf '%s %s\n' "${key%% *}" "$key"
+    fi
+  done
+}
+
 describe_system() {
   subject=$1 system=$2 units=$2/etc/systemd/system
   if [ -d "$system" ]; then echo yes | emit exists; fi
@@ -67,6 +102,7 @@ describe_system() {
   show "$system"/etc/systemd/network/*.link "$system/etc/udev/rules.d/99-local.rules" |
     sed -nE 's/(^Name=|.*\bNAME:?=")([^"]*).*/\2/p' | emit link-names
   show "$system/etc/ssh/sshd_config" | emit sshd
+  host_keys | emit host-keys
   show "$system/etc/ssh/authorized_keys.d/root" | emit keys
 }
 
@@ -85,7 +121,8 @@ for program in awk sed grep ip; do
   command -v "$program" > /dev/null || { echo "$program is not installed" >&2; exit 1; }
 done
 [ -d "$2" ] || { echo "$2 is missing" >&2; exit 1; }
-describe_system booted "$1"
+booted=$1
+describe_system booted "$booted"
 describe_system new "$2"
 
 subject=host

@@ -34,6 +34,8 @@ GAPS = {
     "imports the pool tank": host(zfs_devices=pool("tank", "/dev/sdb")),
     "not in one directory": host(ZFS_ROOT, zfs_devices=pool("tank", "/dev/sdb", "/dev/disk/by-id/a")),
     "tank/root is encrypted": host(ZFS_ROOT, zfs_encryption="-\ntank/root"),
+    "SSH host key /run/secrets.d/1/key": host(ssh_host_keys="/run/secrets.d/1/key"),
+    "SSH host key /etc/ssh/key": host(ssh_host_keys="/etc/ssh/key", mounted_host_keys="/etc/ssh/key"),
     "driver of eth0": host(external_drivers="eth0"),
     "extraInstallCommands": host(boot_script='#!/bin/sh\n/a/bin/systemd-boot "$@"\nrsync -a /boot/ /boot2'),
 }
@@ -61,6 +63,17 @@ class Hardware(unittest.TestCase):
         module, _, findings = surveyed(host(ROOT, disks, mapper_targets="vg-c: thin"))
         self.assertNotRegex(module, "incus|assertion")
         self.assertIn("/var/lib/incus/c is not in /etc/fstab", findings.warnings[-1])
+
+    def test_host_keys_are_kept_unless_they_are_the_defaults(self):
+        self.assertNotIn("hostKeys", surveyed(host(ssh_host_keys="/etc/ssh/ssh_host_ed25519_key"))[0])
+        module, _, _ = surveyed(host(ssh_host_keys="/etc/ssh/ssh_host_rsa_key\n/persist/key"))
+        self.assertIn('hostKeys = lib.mkDefault [ { path = "/etc/ssh/ssh_host_rsa_key"; type = "rsa"; } '
+                      '{ path = "/persist/key"; type = "ed25519"; } ];', module)
+
+    def test_a_tmpfs_may_hold_etc_if_the_host_keys_are_elsewhere(self):
+        fstab = "none / tmpfs\n/dev/sda2 /var ext4"
+        self.assertEqual(surveyed(host(fstab, [disk("sda", at="/var")], ssh_host_keys="/var/key"))[2].gaps, [])
+        self.assertIn("tmpfs holds /keys;", surveyed(host(fstab, ssh_host_keys="/keys/key"))[2].gaps[0])
 
     def test_a_password_is_not_copied(self):
         module, _, _ = surveyed(host(ROOT + "//nas/a /a cifs guest,password=sesame"))

@@ -39,6 +39,53 @@ class Losses(PreviewTest):
         self.assertEqual(self.losses(), [])
         self.assertEqual(preview.show_losses(self.host, self.new, is_for_next_boot=True), ["lacks 1 of root's 2 SSH keys"])
 
+    def serve_keys(self, system, *paths):
+        self.write(f"{system}/etc/ssh/sshd_config", "".join(f"HostKey {path}\n" for path in paths))
+
+    def test_another_host_key_is_critical_and_a_copy_is_not(self):
+        key = self.write("persist/key", "secret")
+        self.serve_keys("booted", key)
+        self.serve_keys("new", self.write("a copy", "secret"))
+        self.assertEqual(self.losses(), [])
+        for other in [self.write("other", "another secret"), self.root / "to-be-generated"]:
+            self.serve_keys("new", other)
+            self.assertEqual(self.losses(), [f"has another SSH host key than {key} (services.openssh.hostKeys)"])
+
+    def test_a_host_key_that_only_the_booted_system_installs_is_lost(self):
+        key = self.write("etc/key", "secret")
+        self.write(f"booted{key}", "secret")
+        for system in ["booted", "new"]:
+            self.serve_keys(system, key)
+        self.assertRegex("".join(self.losses()), "another SSH host key")
+        self.write(f"new{key}", "secret")
+        self.assertEqual(self.losses(), [])
+
+    def test_a_host_key_that_a_unit_binds_into_place_needs_that_unit_or_its_source(self):
+        key = self.write("etc/key", "secret")
+        source = self.write("persist/key", "secret")
+        unit = f"Description=Bind mount or link {source} to '{key}'\n"
+        self.write("booted/etc/systemd/system/persist-key.service", unit)
+        for system in ["booted", "new"]:
+            self.serve_keys(system, key)
+        self.assertRegex("".join(self.losses()), "another SSH host key")
+        self.write("new/etc/systemd/system/persist-key.service", unit)
+        self.assertEqual(self.losses(), [])
+
+        self.serve_keys("new", source)
+        self.assertEqual(self.losses(), [])
+        key.unlink()
+        self.serve_keys("current-system", source)
+        self.assertEqual(self.losses(), [], "a second deployment before the reboot")
+
+    def test_one_dropped_host_key_is_critical_only_if_no_login_follows(self):
+        kept = self.write("ed25519", "a")
+        dropped = self.write("rsa", "b")
+        self.serve_keys("booted", kept, dropped)
+        self.serve_keys("new", kept)
+        self.assertEqual(self.losses(), [])
+        self.assertEqual(preview.show_losses(self.host, self.new, is_for_next_boot=True),
+                         [f"lacks the SSH host key {dropped}"])
+
     def archive(self, files, compressor):
         for name, text in files.items():
             self.write(name, text)

@@ -45,6 +45,7 @@ def uplink_losses(systems: Systems) -> Iterator[Loss]:
     for link in with_lower_links(uplinks, links):
         yield from link_losses(systems, link)
     yield from login_losses(systems, port=connection[3])
+    yield from host_key_losses(systems)
 
 
 def kind_of(link: Table) -> str:
@@ -193,3 +194,21 @@ def login_losses(systems: Systems, port: str) -> Iterator[Loss]:
     old = keys(systems.booted)
     if lost := old - keys(systems.new) - keys(systems.host):
         yield Loss(f"lacks {len(lost)} of root's {len(old)} SSH keys", is_critical=lost == old, needs_login=True)
+
+
+def host_keys(system: Texts) -> dict[str, str]:
+    """Returns the path of each SSH host key by its checksum, so that a copy at another path is the same key."""
+    return dict(line.split(" ", 1) for line in system["host-keys"].splitlines())
+
+
+def host_key_losses(systems: Systems) -> Iterator[Loss]:
+    old = host_keys(systems.booted)
+    new = host_keys(systems.new)
+    lost = [path for checksum, path in old.items() if checksum not in new]
+    if not lost:
+        return
+    # Clients refuse another key. They accept a host that has only dropped one, if they know a key that remains.
+    if new.keys() - old.keys():
+        yield Loss(f"has another SSH host key than {', '.join(lost)} (services.openssh.hostKeys)")
+    else:
+        yield Loss(f"lacks the SSH host key {', '.join(lost)}", is_critical=not new, needs_login=True)

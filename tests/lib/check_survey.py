@@ -72,6 +72,10 @@ class Evaluation(unittest.TestCase):
             with self.subTest(template):
                 self.assert_kept(sections, self.evaluate(sections, own=own, template=template))
 
+    def test_host_keys_are_kept_even_with_the_oldest_released_template(self):
+        built = self.evaluate(host(ssh_host_keys="/persist/key"), template=RELEASED[0])
+        self.assertEqual((built["failed"], built["hostKeys"]), ([], ["/persist/key"]))
+
     def test_a_bond_needs_a_module_about_the_network(self):
         sections = host(links=[link("bond0", {"local": ADDRESS}, kind="bond")])
         (failed,) = self.evaluate(sections, own='time.timeZone = "UTC";', is_resolved=True)["failed"]

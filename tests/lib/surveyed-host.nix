@@ -22,6 +22,7 @@ in
   failed = map (each: each.message) (lib.filter (each: !each.assertion) config.assertions);
   fstab = config.environment.etc.fstab.text;
   mountUnits = map (mount: mount.where) config.systemd.mounts;
+  hostKeys = map (key: key.path) config.services.openssh.hostKeys;
   awaited = lib.attrNames (
     lib.filterAttrs (
       name: network: lib.hasPrefix "40-" name && network.linkConfig.RequiredForOnline or "yes" != "no"
