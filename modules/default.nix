@@ -37,6 +37,7 @@
     ./host/settings.nix
     ./cluster/shared-storage.nix
     ./host/shared-storage.nix
+    ./host/shutdown-order.nix
     ./host/store-share.nix
     ./cluster/tasks.nix
     ./host/tunnel.nix
