@@ -1,0 +1,109 @@
+# The build warns of what a host erases at boot, and only of that.
+{
+  lib,
+  pkgs,
+  runCommand,
+  # microvm.nix's source
+  microvm,
+}:
+let
+  inherit (import ./network-hosts.nix { inherit lib microvm pkgs; }) case nixos;
+
+  disk = fsType: device: { inherit device fsType; };
+  bind = directory: disk "none" "/persist${directory}" // { options = [ "bind" ]; };
+  zfs = {
+    fileSystems."/" = disk "zfs" "tank/root";
+    fileSystems."/persist" = disk "zfs" "tank/persist";
+  };
+  btrfs.fileSystems."/" = disk "btrfs" "/dev/sda2" // {
+    options = [ "subvol=root" ];
+  };
+  persisted = directory: { fileSystems.${directory} = bind directory; };
+  inInitrd = script: { boot.initrd.systemd.services.wipe = { inherit script; }; };
+  dataAt = directory: { services.blixard.settings.node.data_dir = directory; };
+  rollback = inInitrd "zfs rollback -r tank/root@blank";
+
+  # The warnings must name exactly these directories.
+  loses =
+    directories: modules:
+    let
+      named = builtins.match "services.blixard on alpha: (/[^ ]*) is on .*so a reboot loses.*";
+      host = nixos {
+        imports = modules;
+        services.blixard.package = pkgs.hello;
+      };
+      matches = map named host.warnings;
+    in
+    case directories (lib.concatLists (lib.remove null matches));
+  losesData = loses [ "/var/lib/blixard" ];
+
+  failures = lib.runTests {
+    testRollbackOfZfs = losesData [
+      zfs
+      rollback
+    ];
+    testRollbackOfAnotherDataset = loses [ ] [ zfs (inInitrd "zfs rollback tank/home@blank") ];
+    testBtrfsWithAScriptedInitrd = losesData [
+      btrfs
+      {
+        boot.initrd.systemd.enable = false;
+        boot.initrd.postResumeCommands = "btrfs subvolume delete /mnt/root";
+      }
+    ];
+    testAnotherSubvolume = loses [ ] [ btrfs (inInitrd "btrfs subvolume delete /mnt/home") ];
+    testRollbackOfVar = losesData [
+      zfs
+      { fileSystems."/var" = disk "zfs" "tank/var"; }
+      (inInitrd "zfs rollback tank/var@blank")
+    ];
+    testTmpfsUnderAnotherName = losesData [
+      {
+        fileSystems.root = disk "tmpfs" "none" // {
+          mountPoint = "/";
+        };
+      }
+    ];
+    testLinkedData =
+      loses
+        [ ]
+        [
+          zfs
+          rollback
+          { systemd.tmpfiles.rules = [ "L /var/lib/blixard - - - - /persist/blixard" ]; }
+        ];
+    testPersistenceModule = losesData [
+      btrfs
+      {
+        boot.initrd.systemd.mounts = lib.singleton {
+          what = "/sysroot/persist/var/lib/nixos";
+          where = "/sysroot/var/lib/nixos";
+        };
+      }
+    ];
+    testPersistedData =
+      loses
+        [ ]
+        [ zfs rollback (persisted "/var/lib/nixos") (persisted "/var/lib/blixard") ];
+    testOrdinaryPartitions =
+      loses
+        [ ]
+        [
+          btrfs
+          (dataAt "/srv/blixard")
+          { fileSystems."/var" = disk "ext4" "/dev/sda3"; }
+        ];
+    testSecretBesideTheData =
+      loses
+        [ "/var/lib/secrets" ]
+        [
+          zfs
+          rollback
+          (dataAt "/persist/blixard")
+          { services.blixard.clusterSecretFile = lib.mkForce "/var/lib/secrets/blixard"; }
+        ];
+  };
+in
+if failures == [ ] then
+  runCommand "erased-roots" { } "touch $out"
+else
+  throw (builtins.toJSON failures)
