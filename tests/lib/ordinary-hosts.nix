@@ -116,6 +116,13 @@ let
       holds =
         host: host.systemd.network.networks."05-blixard".matchConfig.Name == links ++ [ "vp-web-0-0" ];
     };
+    NixosInit = {
+      module.system.nixos-init.enable = true;
+      module.system.etc.overlay.enable = true;
+      module.services.userborn.enable = true;
+      resolver = "resolved on port 53";
+      holds = host: lib.isString host.system.build.toplevel.drvPath;
+    };
     TmpfsRoot = {
       module.fileSystems."/" = tmpfs;
       resolver = "resolved on port 53";

@@ -55,6 +55,29 @@ let
       };
       holds = { guest, ... }: hasInfix "saved-files.sh restore" (beforeDecryption guest);
     };
+    "with nixos-init, services provide both before users and secrets" = {
+      vm = {
+        credentials.token = "/run/secrets/token";
+        savedFiles = [ hostKey ];
+        config = {
+          system.nixos-init.enable = true;
+          microvm.registerClosure = false;
+          system.etc.overlay.enable = true;
+          services.userborn.enable = true;
+        };
+      };
+      holds =
+        { guest, ... }:
+        let
+          inherit (guest.systemd.services) blixard-credentials blixard-early-files;
+          isEarly =
+            unit:
+            lib.elem "userborn.service" unit.before && lib.elem "sops-install-secrets.service" unit.before;
+        in
+        isEarly blixard-credentials
+        && isEarly blixard-early-files
+        && hasInfix "saved-files.sh restore" blixard-early-files.script;
+    };
     "a key that no credential provides" = {
       vm = {
         credentials.key = "/run/secrets/key";
@@ -82,6 +105,7 @@ let
   };
 
   withUser = user: module: {
+    savedFiles = [ hostKey ];
     config.imports = [
       module
       {
