@@ -94,9 +94,9 @@ optional neverStops ''
       Remove that option, or declare the VM with config.
     ''
 ++ lib.optionals fromGuest (
-  optional (vm.stated.hypervisor && vm.hypervisor == "qemu" && microvm.mem == 2048) ''
+  optional (vm.hypervisor == "qemu" && microvm.mem == 2048) ''
     QEMU hangs with exactly 2048 MiB.
-    In the guest, set microvm.mem = 2050;
+    In the guest, set microvm.mem = 2050; in place of that size.
   ''
   ++ optional (unseenDisks != [ ] && vm.host == null) ''
     the writable disk "${lib.head unseenDisks}" is not a volume, so the VM may start on another host without its data.

@@ -1,4 +1,4 @@
-# Warnings about what a guest loses with its root file system at every start: its services' data, its user ids, and its key for secrets.
+# Warnings about what a guest loses with its root file system at every start: its services' data, its user ids, and its keys.
 { lib }:
 vm:
 let
@@ -13,6 +13,7 @@ let
   inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore isWithin;
   guest = vm.evaluated.config;
   inherit (guest) microvm;
+  isLinked = import ../lib/is-linked.nix { inherit lib; } guest;
 
   inherit (import ../guest/persistence.nix { inherit lib; } guest)
     allocatedIds
@@ -32,7 +33,7 @@ let
       isDecided = path: persists path || any (other: isWithin other path || isWithin path other) declared;
       outermost = paths: filter (path: !any (other: other != path && isWithin other path) paths) paths;
       lost = outermost (
-        filter (path: !isDecided path) (import ../guest/data-directories.nix { inherit lib; } guest)
+        filter (path: !isDecided path) (import ../guest/data-directories.nix { inherit lib; } vm.evaluated)
       );
       # One volume at /var/lib also keeps the user ids.
       mountPoints = lib.unique (map (path: if isWithin "/var/lib" path then "/var/lib" else path) lost);
@@ -102,18 +103,20 @@ let
       waitsForMounts = false;
     };
 
+  # Whether a key exists at boot, without a volume.
+  isProvided =
+    key:
+    any (name: key == "/run/credstore/${name}") (attrNames vm.credentials)
+    || any (saved: isWithin (lib.removeSuffix "/" saved) key) vm.savedFiles
+    || isInStore key
+    || isWithin "/run/credentials" key
+    || guest.environment.etc ? ${lib.removePrefix "/etc/" key}
+    || isMountedByUnit key;
+
   missingKey =
     decrypter:
     let
       keys = map toString decrypter.keys;
-      isProvided =
-        key:
-        any (name: key == "/run/credstore/${name}") (attrNames vm.credentials)
-        || any (saved: isWithin (lib.removeSuffix "/" saved) key) vm.savedFiles
-        || isInStore key
-        || isWithin "/run/credentials" key
-        || guest.environment.etc ? ${lib.removePrefix "/etc/" key}
-        || isMountedByUnit key;
       # NixOS mounts these in the initrd automatically.
       isEarly =
         fs:
@@ -142,5 +145,29 @@ let
           Keep a key on the hosts, set the VM's option credentials.age-key to its path, and set ${decrypter.setting} in its config.
         ''
     );
+
+  changingHostKey =
+    let
+      inherit (guest.services) openssh;
+      inherit (vm.evaluated.options.services.openssh) enable;
+      # The guest module enables SSH as a default. Only the cluster logs in then, and it does not check the host key.
+      isOnlyForCluster =
+        guest.blixard ? ready
+        && enable.highestPrio == (lib.mkDefault null).priority
+        && lib.length enable.definitions == 1;
+      # Clients prefer this type.
+      preferred = lib.findFirst (
+        key: key.type or null == "ed25519"
+      ) (head openssh.hostKeys) openssh.hostKeys;
+      key = toString preferred.path;
+      isKept = persists key || isProvided key || isLinked key;
+      savedFiles = lib.concatMapStringsSep " " lib.strings.escapeNixString (vm.savedFiles ++ [ key ]);
+    in
+    optional
+      (openssh.enable && !isOnlyForCluster && !vm.stateless && openssh.hostKeys != [ ] && !isKept)
+      ''
+        the guest generates a new SSH host key at every start, so clients then refuse to log in.
+        Set the VM's option savedFiles = [ ${savedFiles} ];
+      '';
 in
-serviceData ++ userIds ++ lib.concatMap missingKey decrypters
+serviceData ++ userIds ++ lib.concatMap missingKey decrypters ++ changingHostKey

@@ -55,7 +55,7 @@ in
       default = false;
       description = ''
         Whether the guest may lose everything outside its volumes and saved files at each restart. Otherwise, the build warns
-        if a service in {option}`config` keeps its data in memory. It has no other effect.
+        if a service in {option}`config` keeps its data or its SSH host key in memory. It has no other effect.
       '';
     };
     snapshotBeforeUpdate = mkOption {

@@ -403,6 +403,7 @@ let
               "clusterAddresses"
               "failover"
               "notifies"
+              "ready"
             ] (option: isStated options.${option})
             // lib.mapAttrs (option: _: options.${option}.isDefined) microvmHostOptions;
           description = "Which of the options that config fills in were set by the user.";

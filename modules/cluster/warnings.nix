@@ -14,6 +14,7 @@ let
   isStated = import ../lib/is-stated.nix { inherit lib; };
   inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore isOfSecrets;
   ofHypervisor = import ./hypervisor-warnings.nix { inherit lib; };
+  ofReadiness = import ./readiness-warnings.nix { inherit lib; };
   ofState = import ./state-warnings.nix { inherit lib; };
 
   ofIdentity =
@@ -298,6 +299,7 @@ let
         ++ ofHostFiles vm
         ++ ofVolumes vm
         ++ ofState vm
+        ++ ofReadiness vm
       )
       ++ lib.optionals (vm.config != null || vm.runners != [ ]) (ofHypervisor vm ++ ofNotification vm)
       ++ ofFailover vm

@@ -1,8 +1,9 @@
 # The directories in which a guest's services keep data that they cannot recreate.
 { lib }:
-guest:
+{ config, options, ... }:
 let
   inherit (lib) elem filter optional;
+  guest = config;
   inherit (guest) services virtualisation;
 
   # Caddy's only data are certificates.
@@ -32,7 +33,44 @@ let
     name: unit: unit.enable && !lib.hasPrefix "systemd-" name && !elem name disposableUnits
   ) guest.systemd.services;
 
+  isData =
+    path:
+    lib.hasPrefix "/" path
+    &&
+      builtins.match "/(dev|etc|nix|proc|run|sys|tmp|var/(cache|empty|log|run|tmp))?(/.*)?" path == null;
+
+  # By convention, these options of services.NAME configure the unit NAME.
+  directoryOptions = [
+    "configDir"
+    "dataDir"
+    "databaseDir"
+    "profileDir"
+    "stateDir"
+  ];
+  configuredFor =
+    name:
+    let
+      declared = map (option: options.services.${name}.${option} or { }) directoryOptions;
+      # An option that was renamed or removed is invisible.
+      usable = filter (option: option.isDefined or false && option.visible or true != false) declared;
+      values = lib.concatMap (option: lib.toList option.value) usable;
+    in
+    lib.optionals (usable != [ ] && services.${name}.enable or false) (
+      filter isData (map toString (filter lib.isStringLike values))
+    );
+
+  # Each service has a user of its own, whose home is /var/empty unless the service keeps data there. A home directly in / is
+  # root's or a placeholder.
+  homesOf =
+    name:
+    let
+      user = guest.users.users.${toString name} or { };
+      home = toString user.home or "";
+    in
+    optional (isData home && dirOf home != "/" && !user.isNormalUser) home;
+
   ofUnit =
+    name:
     { serviceConfig, ... }:
     let
       isDynamic = elem (serviceConfig.DynamicUser or false) [
@@ -44,13 +82,18 @@ let
       entries = lib.remove "" (lib.splitString " " (toString serviceConfig.StateDirectory or ""));
       working = lib.removePrefix "-" (toString serviceConfig.WorkingDirectory or "");
     in
-    if entries != [ ] then
-      # The name of a symlink may follow a colon.
-      map (entry: "${root}/${lib.head (lib.splitString ":" entry)}") entries
-    else
-      optional (lib.hasPrefix "/var/lib/" working) working;
+    # The most reliable source first.
+    lib.findFirst (directories: directories != [ ])
+      [ ]
+      [
+        # The name of a symlink may follow a colon.
+        (map (entry: "${root}/${lib.head (lib.splitString ":" entry)}") entries)
+        (configuredFor name)
+        (optional (lib.hasPrefix "/var/lib/" working) working)
+        (homesOf serviceConfig.User or "")
+      ];
 
-  # Their units do not name the directory, or only its default.
+  # These follow none of the conventions above.
   undeclared =
     optional virtualisation.docker.enable (
       virtualisation.docker.daemon.settings.data-root or "/var/lib/docker"
@@ -58,19 +101,12 @@ let
     ++ optional virtualisation.podman.enable (
       virtualisation.containers.storage.settings.storage.graphroot or "/var/lib/containers/storage"
     )
-    ++ optional services.jellyfin.enable services.jellyfin.dataDir
     ++ optional services.k3s.enable "/var/lib/rancher"
     ++ optional services.mongodb.enable services.mongodb.dbpath
-    ++ optional services.mysql.enable services.mysql.dataDir
     ++ optional services.nextcloud.enable services.nextcloud.datadir
-    ++ optional services.postgresql.enable services.postgresql.dataDir
     ++ optional services.tailscale.enable "/var/lib/tailscale";
 
   # The guest's own directories that containers write to. Sockets and settings are mounted in the same way.
-  isData =
-    path:
-    lib.hasPrefix "/" path
-    && builtins.match "/(dev|etc|nix|proc|run|sys|tmp|var/(cache|log|run|tmp))?(/.*)?" path == null;
   ofContainer =
     container:
     filter isData (
@@ -82,7 +118,7 @@ in
 lib.unique (
   map (path: lib.removeSuffix "/" (toString path)) (
     undeclared
-    ++ lib.concatMap ofUnit (lib.attrValues units)
+    ++ lib.concatLists (lib.mapAttrsToList ofUnit units)
     ++ lib.concatMap ofContainer (lib.attrValues virtualisation.oci-containers.containers)
   )
 )

@@ -1,5 +1,5 @@
-# Pastes each Nix example of the docs into the template, and fails if a host then fails to evaluate. Each example has a check of
-# its own, because Nix does not release memory. check_install.py evaluates those that configure a flake of one's own.
+# Pastes each Nix example of the docs into the template, and fails if a host then fails to evaluate, or warns. Each example has
+# a test of its own, because Nix does not release memory. check_install.py evaluates those that configure a flake of one's own.
 {
   lib,
   pkgs,
@@ -33,20 +33,39 @@ let
     builtins.match ".*(blixard[.](cpuModel|defaultDeny|nodes|scheduling|vms|volumes)|  vms[.]).*" text
     != null;
   # What the reader has declared before, by words of the examples that assume it.
-  database = "vms.db = { config = { }; diskMiB = 64; };";
+  guest = ''config.system.stateVersion = "26.05";'';
+  image = ''memoryMiB = 64; network = "backend";'';
+  database = "vms.db = { ${guest} diskMiB = 64; };";
   assumptions = {
     "after = [ \"db\" ]" = database;
+    "vms.db.config =" = "vms.db = { ${guest} };";
     "vms.db.diskLimits" = database;
     "vms.db.volumes" = database;
     "vms.db.hypervisor" = database;
     "worker.placement" =
-      ''vms = lib.genAttrs [ "backup" "cache" "worker" ] (_: { image = { }; memoryMiB = 64; });'';
-    "vms.monitor" = "vms.monitor.config = { };";
+      ''vms = lib.genAttrs [ "backup" "cache" "worker" ] (_: { image = { }; ${image} });'';
+    "vms.monitor" = "vms.monitor = { ${guest} };";
     "vms.legacy.image." = "vms.legacy = { image.cloudInit = { }; memoryMiB = 64; };";
+    "legacy.image.usb" = "vms.legacy = { ${image} };";
+    "checks.live" = ''vms.web.live = "tcp://:22";'';
+    "updatePolicy = \"live\"" = ''
+      vms.web.config.microvm.shares = [ { proto = "virtiofs"; tag = "store"; source = "/nix/store"; mountPoint = "/nix/.ro-store"; } ];
+    '';
   };
   placeholders = {
     "MCowBQYDK2VwAyEA…=" = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=";
     "url = \"…\"; hash = \"…\"" = "url = \"https://example.org/a.iso\"; hash = lib.fakeHash";
+  };
+
+  # A page that mentions bridges has told the reader to create them.
+  withBridges = {
+    "site.nix" = builtins.toFile "site.nix" (
+      lib.replaceStrings [ "bridge = false" ] [ "bridge = true" ] (lib.readFile (filledIn "site.nix"))
+    );
+    "host.nix" = pastedInto "host.nix" ''
+      services.blixard.bridges.br-dmz = { interface = "eno1"; vlan = 20; };
+      services.blixard.bridges.br-wan = { interface = "eno1"; vlan = 30; };
+    '';
   };
 
   pastedInto =
@@ -63,18 +82,21 @@ let
       }
     '';
   check =
-    name: text:
+    page: name: text:
     let
       target = if isOfCluster text then "vms.nix" else "host.nix";
+      edited = lib.optionalAttrs (hasInfix "bridge" (lib.readFile page)) withBridges // {
+        ${target} = pastedInto target text;
+      };
       hosts = import ../../hosts/cluster.nix {
         inherit inputs;
-        file = name: if name == target then pastedInto name text else filledIn name;
+        file = name: edited.${name} or (filledIn name);
       };
       inherit (hosts.alpha) config;
-      # No example may keep a service's data in memory.
       failed =
         map (each: each.message) (lib.filter (each: !each.assertion) config.assertions)
-        ++ lib.filter (hasInfix "erases that data") config.services.blixard.manifestFile.warnings;
+        ++ config.warnings
+        ++ config.services.blixard.manifestFile.warnings;
       files = [
         config.services.blixard.rendered.config
         config.services.blixard.manifestFile
@@ -90,7 +112,7 @@ let
       let
         name = "examples-${lib.removeSuffix ".md" (baseNameOf page)}-${toString number}";
       in
-      lib.nameValuePair name (check name text)
+      lib.nameValuePair name (check page name text)
     ) (examplesOf page);
   pages = lib.concatMap lib.filesystem.listFilesRecursive [
     ../../docs/how-to

@@ -58,6 +58,27 @@ in
       // mounted "/var/lib/cache"
       // caddy ":80";
   };
+  "data in a user's home" = {
+    vm.config = app { User = "app"; } // {
+      users.users.app = {
+        isSystemUser = true;
+        group = "nogroup";
+        home = "/var/lib/app";
+      };
+    };
+    warned = "keeps /var/lib/app in memory";
+  };
+  "services that only set dataDir or a home" = {
+    vm.config.services = lib.genAttrs [ "etcd" "qbittorrent" "radarr" "syncthing" "tautulli" ] (_: {
+      enable = true;
+    });
+    warned = "keeps /var/lib/etcd, /var/lib/qBittorrent, /var/lib/radarr/.config/Radarr, /var/lib/syncthing, /var/lib/plexpy in";
+  };
+  "services without data".vm.config.services =
+    lib.genAttrs [ "avahi" "chrony" "dnsmasq" "memcached" "nginx" ]
+      (_: {
+        enable = true;
+      });
   "certificates" = {
     vm.config = caddy "example.org";
     warned = "keeps /var/lib/caddy in memory";

@@ -71,6 +71,10 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
       version = "49.0";
     };
   };
+  "2048 MiB with the default hypervisor" = {
+    warned = "set microvm.mem = 2050";
+    vm.config.microvm.mem = 2048;
+  };
   "a switch to QEMU with 2048 MiB" = {
     warned = "set microvm.mem = 2050";
     vm = {
