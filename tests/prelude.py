@@ -13,8 +13,9 @@ from signal import ITIMER_REAL, getitimer
 ADDRESSES = {"web": 100, "db": 110, "huge": 120, "files": 130, "disks": 140, "ledger": 150, "vault": 160, "shop": 170,
              "cache": 180, "assets": 190, "mail": 200, "archive": 220, "orders": 230}
 
-# A guest in a NixOS VM has an emulated processor in an emulated or nested one, and takes minutes to boot.
-MAX_WAIT = int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "300"))
+# A guest in a NixOS VM has an emulated processor in an emulated or nested one, and can take five minutes to boot. A wait may span
+# the shutdown of one guest and the boot of another. The rig sets a shorter limit.
+MAX_WAIT = int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "900"))
 
 # The program behind that name, as a shell says it.
 NIX_STORE = '"$(readlink -f "$(command -v nix-store)")"'
@@ -173,6 +174,12 @@ def wait_for_answer(host, instance):
     return wait_for(
         f"{instance} to answer HTTP at {address(instance)}", lambda: answer(host, instance), lambda text: instance in text
     )
+
+
+def assert_init_answers(host, instance):
+    """A guest's services keep answering after its PID 1 has crashed, as it may in a migration."""
+    said = host.succeed(f"curl --silent --show-error --fail http://{address(instance)}/cgi-bin/init", timeout=MAX_WAIT)
+    assert instance in said, f"the init of {instance} does not answer: {said}"
 
 
 def sql(host, instance, statements):

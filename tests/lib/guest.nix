@@ -5,7 +5,12 @@
   # the number of replicas that need an address
   replicas,
 }:
-{ lib, pkgs, ... }:
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
 let
   # 192.168.1.N of replica 0; replica K adds K. The same as in ../prelude.py.
   first =
@@ -17,6 +22,11 @@ let
       assets = 190;
     }
     .${name};
+  # Like ../rig/microvm/guest/init-answers.
+  initAnswers = pkgs.writeShellScript "init-answers" ''
+    ${config.systemd.package}/bin/systemctl show --property=Version > /dev/null || exit
+    printf 'Content-Type: text/plain\r\n\r\n%s\n' "$(< /proc/sys/kernel/hostname)"
+  '';
 in
 {
   system.stateVersion = lib.trivial.release;
@@ -51,7 +61,7 @@ in
     description = "Answer with the host's name";
     wantedBy = [ "multi-user.target" ];
     script = ''
-      mkdir -p /run/www
+      install -D ${initAnswers} /run/www/cgi-bin/init
       echo "hello from $(cat /proc/sys/kernel/hostname), boot $(cat /proc/sys/kernel/random/boot_id)" > /run/www/index.html
       exec ${pkgs.busybox}/bin/httpd -f -p 80 -h /run/www
     '';

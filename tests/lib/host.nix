@@ -30,6 +30,8 @@ in
     ];
   };
   services.blixard.openFirewall = true;
+  # Half of it is for a guest that restarts elsewhere, which can take five minutes.
+  services.blixard.drainSeconds = 800;
   services.blixard.settings.resources.memory_mib = memoryMiB;
   environment.etc."saved-files.sh".source = ../../modules/guest/saved-files.sh;
   environment.systemPackages = [

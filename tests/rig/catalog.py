@@ -1,5 +1,6 @@
 """Finds the scenarios in tests/scenarios/AREA/NAME. A scenario is identified by its name alone."""
 
+import json
 from pathlib import Path
 
 SCENARIOS = Path(__file__).resolve().parent.parent / "scenarios"
@@ -25,3 +26,8 @@ def kvm_scenarios() -> list[str]:
 def on_request() -> list[str]:
     """Returns the scenarios of tests/kvm: those with KVM, and the longer ones about disk images."""
     return [name for name, directory in scenario_directories().items() if directory.parent.name in ("kvm", "images")]
+
+
+def on_nixos() -> list[str]:
+    """Returns the scenarios that are also NixOS tests."""
+    return list(json.loads((SCENARIOS.parent / "lib/on-nixos.json").read_text()))

@@ -13,7 +13,7 @@ from typing import IO
 # Commands are NUL-terminated. `set -m` gives each its own process group; its changes to the shell do not persist.
 SERVE = """set -m
 while IFS= read -r -d '' command; do
-  (set -euo pipefail; eval "$command") </dev/null >&{0} 2>&{1} {0}>&- {1}>&-
+  (set -euo pipefail; eval "$command") <&{0} >&{1} 2>&{2} {0}<&- {1}>&- {2}>&-
   echo $?
 done"""
 GRACE = 1.0  # seconds between the two signals that terminate a command
@@ -23,13 +23,17 @@ GONE = 137  # the exit status of a command whose host was powered off
 class Shell:
     """One shell of a host."""
 
-    def __init__(self, enter: list[str], join: Callable[[], None]) -> None:
-        """`enter` is the prefix that runs a command in the host. A process that calls `join` stops with the host."""
+    def __init__(self, enter: list[str], join: Callable[[], None], *, has_terminal: bool) -> None:
+        """`enter` is the prefix that runs a command in the host. A process that calls `join` stops with the host.
+
+        With `has_terminal`, standard input is a terminal on which nobody types, as with the NixOS test driver.
+        """
+        self._inputs = os.openpty() if has_terminal else (os.open(os.devnull, os.O_RDONLY),)
         self._stdout, self._stderr = _buffer(), _buffer()
-        outputs = [self._stdout.fileno(), self._stderr.fileno()]
-        argv = [*enter, "SYSTEMD_PAGER=", "bash", "-c", SERVE.format(*outputs)]
+        streams = [self._inputs[-1], self._stdout.fileno(), self._stderr.fileno()]
+        argv = [*enter, "SYSTEMD_PAGER=", "bash", "-c", SERVE.format(*streams)]
         self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-                                         bufsize=0, pass_fds=outputs, preexec_fn=join)
+                                         bufsize=0, pass_fds=streams, preexec_fn=join)
 
     def run(self, command: str, timeout: float | None) -> tuple[int, str, str] | None:
         """Returns the exit status (124 on timeout), standard output and standard error, or None if it cannot be killed."""
@@ -67,6 +71,8 @@ class Shell:
         for stream in (self._process.stdin, self._process.stdout, self._stdout, self._stderr):
             if stream:
                 stream.close()
+        for descriptor in self._inputs:
+            os.close(descriptor)
 
 
 def _buffer() -> IO[bytes]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from cache import CACHE, tell
-from catalog import kvm_scenarios
+from catalog import kvm_scenarios, on_nixos
 from clients import Clients
 from cloud_image import cloud_image
 from host import RUN
@@ -139,6 +139,10 @@ def run_script(scenario: str, file: Path, agent: Path) -> bool:
 
 def _run_on_hosts_of(scenario: str, title: str, file: Path, agent: Path) -> bool:
     rig = KvmRig(scenario, agent) if scenario in kvm_scenarios() else Rig.of(scenario, agent)
+    # The NixOS test driver gives each command a terminal, on which a question waits forever.
+    if isinstance(rig, Rig) and title in on_nixos():
+        for machine in rig.machines:
+            machine.has_terminal = True
     # A scenario that also runs on NixOS keeps the steps that only the rig needs in rig.py.
     preparation = TESTS.glob(f"scenarios/*/{scenario}/rig.py")
     return _run(title, rig, [*preparation, file], _names(rig, title))

@@ -34,6 +34,7 @@ class Host:
         self.files = self.directory / "files"  # the root of the running host, its own mounts included, over every reboot
         self.binds: list[tuple[Path, str]] = []  # (the machine's path, the host's path), read-only
         self.writable_binds: list[tuple[Path, str]] = []
+        self.has_terminal = False  # as the standard input of commands
         self._process: subprocess.Popen[bytes] | None = None
         self._leader: int | None = None  # the host's PID 1 as the rig sees it
         self._connected = False
@@ -207,7 +208,7 @@ class Host:
         # Only its commands are among the host's processes. nsenter would wait for one of those, and a host that goes down
         # stops them all for a moment: then nsenter stops itself, for ever, and the host waits for it.
         nsenter, *others = enter(self._leader)
-        return Shell([nsenter, "--no-fork", *others], lambda: self._enter_cgroup("commands"))
+        return Shell([nsenter, "--no-fork", *others], lambda: self._enter_cgroup("commands"), has_terminal=self.has_terminal)
 
     def last_stderr(self) -> str:
         return self._stderr.strip()

@@ -54,7 +54,7 @@ let
   initrd =
     workload:
     build "guest-initrd" { } ''
-      mkdir -p root/bin root/etc/acpi/PWRF root/proc root/sys root/dev root/tmp root/var/log root/www
+      mkdir -p root/bin root/etc/acpi/PWRF root/proc root/sys root/dev root/tmp root/var/log root/www/cgi-bin
       cp ${busybox}/bin/busybox root/bin/busybox
       ln -s busybox root/bin/sh
       cp -r ${kernel}/modules root/modules
@@ -66,8 +66,9 @@ let
       cp ${./guest/init} root/init
       cp ${./guest/inittab} root/etc/inittab
       cp ${./guest/stop} root/bin/stop
+      cp ${./guest/init-answers} root/www/cgi-bin/init
       cp ${programs + "/identity"} root/bin/identity
-      chmod 755 root/init root/bin/identity root/bin/stop
+      chmod 755 root/init root/bin/identity root/bin/stop root/www/cgi-bin/init
       ln -s /bin/stop root/etc/acpi/PWRF/00000080
       ${workload.install}
       cd root

@@ -45,3 +45,4 @@ with subtest("the host comes back, and everything runs"):
     wait_for_health(leader)
     for instance in where:
         wait_for_vm(hosts, instance)
+        assert_init_answers(leader, instance)

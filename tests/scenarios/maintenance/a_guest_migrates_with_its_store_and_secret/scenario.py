@@ -44,6 +44,7 @@ with subtest("the guest migrates without a restart"):
     migrate(alpha, "assets-0", target)
     assert wait_for_no_migration(hosts, "assets-0") is target
     assert wait_for_answer(alpha, "assets-0") == boot
+    assert_init_answers(alpha, "assets-0")
     assert fetch("token") == SECRET
 
 with subtest("the guest reads a store path that only its new host has"):

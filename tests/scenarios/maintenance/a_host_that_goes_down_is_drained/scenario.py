@@ -37,6 +37,7 @@ with subtest("its shutdown moves what it runs, and leaves the other replica alon
     left.start()
     assert row(status(stays)["vms"], "instance", "web-0")["node"] == third.name
     wait_for_vm([stays, third], "web-0")
+    assert_init_answers(stays, "web-0")
     assert process(stays, "web-1") == kept
 
 with subtest("once it has booted it is used again"):
@@ -44,6 +45,7 @@ with subtest("once it has booted it is used again"):
     wait_for_node(stays, left.name, "active")
     stays.succeed(f"blixard vm move web-0 --to {left.name}", timeout=MAX_WAIT)
     assert wait_for_vm(hosts, "web-0") is left
+    assert_init_answers(stays, "web-0")
 
 with subtest("what a person has closed stays closed"):
     stays.succeed(f"blixard node cordon {left.name}")

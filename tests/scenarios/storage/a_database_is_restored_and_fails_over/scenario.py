@@ -13,7 +13,7 @@ with subtest("a running database is backed up"):
 
 with subtest("a restore discards later rows"):
     sql(standby, "shop-0", "INSERT INTO orders VALUES ('discarded')")
-    standby.succeed("blixard volume restore shop --restart", timeout=MAX_WAIT)
+    standby.succeed("blixard volume restore shop --restart --yes", timeout=MAX_WAIT)
     assert sql(standby, "shop-0", ROWS) == "backed-up"
 
 with subtest("the standby takes over with the restored rows and every later commit"):
