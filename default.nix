@@ -11,19 +11,34 @@ in
 {
   nixosModules.default = import ./modules/with.nix { inherit microvm package; };
   nixosModules.guest = ./modules/guest.nix;
+  nixosModules.job = ./modules/job.nix;
   overlays.default = final: _: { blixard = package final; };
   lib = {
     mkManifest =
-      { pkgs, modules }:
+      {
+        pkgs,
+        modules,
+        specialArgs ? { },
+      }:
       import ./modules/mk-manifest.nix
         {
           inherit (pkgs) lib;
           inherit microvm;
         }
         {
-          inherit pkgs modules;
+          inherit pkgs modules specialArgs;
           package = package pkgs;
         };
     oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
+    mkFitCheck =
+      {
+        pkgs,
+        hosts,
+        capacities,
+      }:
+      pkgs.callPackage ./modules/lib/fit-check.nix {
+        inherit hosts capacities;
+        package = package pkgs;
+      };
   };
 }

@@ -21,13 +21,12 @@
           "x86_64-linux"
           "aarch64-linux"
         ] (system: f nixpkgs.legacyPackages.${system});
-      file = import ./tests/scenarios/docs/getting_started_works_as_written/files.nix;
-      tests =
+      testsFor =
         pkgs:
         import ./tests/lib {
-          inherit lib pkgs;
-          module = self.nixosModules.default;
-          mkManifest = { modules }: self.lib.mkManifest { inherit pkgs modules; };
+          inherit nixpkgs pkgs;
+          blixard = self;
+          microvm = microvm.outPath;
         };
     in
     {
@@ -104,43 +103,13 @@
         '';
       };
 
-      # The template, filled in with example values.
-      nixosConfigurations = import ./hosts/cluster.nix {
-        inherit file;
-        inputs = {
-          inherit nixpkgs;
-          blixard = self;
-        };
-      };
+      checks = eachSystem (pkgs: (testsFor pkgs).checks);
 
-      checks = eachSystem (
-        pkgs:
-        let
-          inherit (self.packages.${pkgs.stdenv.hostPlatform.system}) blixard docs;
-        in
-        (tests pkgs).checks
-        // import ./tests/lib/evaluation.nix {
-          inherit pkgs;
-          microvm = microvm.outPath;
-        }
-        // {
-          package = blixard;
-          inherit docs;
-          inherit (pkgs.callPackages ./tests/lib/rust.nix { inherit blixard; }) clippy rust-tests;
-          format = pkgs.callPackage ./tests/lib/format.nix { };
-          one-manifest = self.lib.oneManifest {
-            inherit pkgs;
-            hosts = self.nixosConfigurations;
-          };
-        }
-        // lib.optionalAttrs (pkgs.stdenv.hostPlatform.system == "x86_64-linux") {
-          template-fit = import ./hosts/fit.nix {
-            inherit file pkgs;
-            blixard = self;
-            hosts = self.nixosConfigurations;
-          };
-        }
-      );
+      # `nix flake check` and `nix flake show` skip this output, which would take over 40 GB to evaluate in one process.
+      # Other commands search it, as in `nix build .#tests.NAME`.
+      legacyPackages = eachSystem (pkgs: {
+        inherit (testsFor pkgs) tests nixosConfigurations;
+      });
 
       formatter = eachSystem (
         pkgs:
@@ -150,12 +119,15 @@
             pkgs.cargo
             pkgs.findutils
             pkgs.git
+            pkgs.gnused
             pkgs.nixfmt
             pkgs.rustfmt
           ];
           text = ''
-            git ls-files -z '*.nix' | xargs -0 nixfmt
-            cargo fmt --all
+            if [ $# = 0 ]; then set -- .; fi
+            files=$(git ls-files --cached --others --exclude-standard --error-unmatch -- "$@")
+            sed -n '/[.]nix$/p' <<< "$files" | xargs --delimiter '\n' --no-run-if-empty nixfmt
+            if [ -n "$(sed -n '/[.]rs$/p' <<< "$files")" ]; then cargo fmt --all; fi
           '';
         }
       );
@@ -179,7 +151,7 @@
         // {
           demo = {
             type = "app";
-            program = lib.getExe (tests pkgs).demo;
+            program = lib.getExe (testsFor pkgs).demo;
             meta.description = "Failover demo: three virtual hosts run two replicas of a microVM, and one host loses power";
           };
         }

@@ -42,7 +42,7 @@ static_checks() {
   check "unit tests of the apps" python3 -m unittest discover --start-directory apps
   check "unit tests of the rig" python3 -m unittest discover --start-directory tests/rig
   if (need shellcheck=shellcheck); then
-    check "lint of scripts in apps" shellcheck apps/*.sh
+    check "lint of scripts in apps" shellcheck apps/*.sh tests/lib/demo.sh
     check "lint of scripts in modules" "$here/lib/lint_scripts"
   else
     skip "lint of scripts in apps and modules" "shellcheck cannot be installed here"
@@ -75,10 +75,10 @@ static_checks() {
 
 evaluation_checks() {
   if nix-instantiate --find-file nixpkgs/nixos microvm/nixos-modules >/dev/null 2>&1; then
-    check "evaluation-only flake checks" "$here/lib/evaluate"
+    check "evaluation of the flake" "$here/lib/evaluate"
     check "evaluation of surveyed hosts" python3 "$here/lib/check_survey.py"
   else
-    skip "evaluation-only flake checks and surveyed hosts" "they need NIX_PATH=nixpkgs=DIR:microvm=DIR, with the sources in flake.lock"
+    skip "evaluation of the flake and of surveyed hosts" "they need NIX_PATH=nixpkgs=DIR:microvm=DIR, with the sources in flake.lock"
   fi
 }
 

@@ -32,19 +32,22 @@ jobs:
       - uses: cachix/install-nix-action@v31
         with:
           extra_nix_config: system-features = big-parallel kvm nixos-test
-      # `nix flake check` evaluates all checks in one process, for which the runner has too little memory.
-      - name: Build each check
+      - run: nix flake check
+      # Each in a process of its own, because Nix keeps what it has evaluated. Those of `checks` have run already.
+      - name: Build the other tests
         run: |
           status=0
-          for check in $(nix eval --json .#checks.x86_64-linux --apply builtins.attrNames | jq -r '.[]'); do
-            nix build --no-link --max-jobs 1 --print-build-logs ".#checks.x86_64-linux.$check" || status=1
+          checks=$(nix eval --json .#checks.x86_64-linux --apply builtins.attrNames)
+          for test in $(nix eval --json .#tests --apply builtins.attrNames | jq -r --argjson checks "$checks" '(. - $checks)[]'); do
+            nix build --no-link --print-build-logs ".#tests.$test" || status=1
           done
           exit "$status"
-      - name: Follow the installation steps with the locked nixpkgs
+      - name: Follow the installation steps, and limit the memory of nix flake check
         run: |
           NIX_PATH=$(nix flake archive --json | jq -r '.inputs | "nixpkgs=\(.nixpkgs.path):microvm=\(.microvm.path)"')
           export NIX_PATH
           python3 tests/lib/check_install.py
+          python3 tests/lib/check_flake.py
 
   tests:
     name: ${{ matrix.command }}

@@ -16,7 +16,16 @@ let
 in
 {
   options.services.blixard = {
-    package = mkPackageOption pkgs "blixard" { };
+    package =
+      mkPackageOption pkgs "blixard" {
+        extraDescription = ''
+          If the flake's input `nixpkgs` follows yours, each update that changes Rust or stdenv compiles the package again, which
+          needs 2.4 GB of memory.
+        '';
+      }
+      // {
+        defaultText = lib.literalMD "the flake's package, built with the flake's own input `nixpkgs`";
+      };
 
     check = mkOption {
       type = types.functionTo (types.functionTo types.package);

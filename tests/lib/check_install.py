@@ -1,7 +1,7 @@
 """Follows the installation steps of the README and the tutorials from a local Git URL, with Nix and Git but no network.
 
 Each resulting flake must lock its input `blixard` to that repository. With NIX_PATH=nixpkgs=DIR:microvm=DIR, it must also
-evaluate to a host system, and the template must evaluate each guest once for all hosts.
+evaluate to a host system without a warning, and the template must evaluate each guest once for all hosts.
 """
 
 import json
@@ -152,7 +152,7 @@ def main(scratch: Path) -> None:
     use_template(clone, flakes / "getting-started-on-a-branch", query="&ref=main")
     for flake in sorted(flakes.iterdir()):
         lock(flake, clone, overrides)
-        evaluate = f"nix eval --raw {overrides} .#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
+        evaluate = f"NIX_ABORT_ON_WARN=1 nix eval --raw {overrides} .#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
         print(f"{flake.name}:", shell(evaluate, flake) if sources else "locked; evaluation requires NIX_PATH")
     if sources:
         print(shell(f"nix eval --raw {overrides} .#apps.x86_64-linux.deploy.program", flakes / "getting-started"))

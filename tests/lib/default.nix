@@ -1,108 +1,69 @@
-# The NixOS tests: `checks` has one for each scenario that runs on NixOS; `demo` is a program.
+# The flake's tests for one system.
 {
-  lib,
   pkgs,
-  # services.blixard, with its package
-  module,
-  # { modules } → a manifest
-  mkManifest,
+  # The flakes of Blixard and nixpkgs
+  blixard,
+  nixpkgs,
+  # microvm.nix's source
+  microvm,
 }:
 let
-  inherit (builtins) readFile;
-  # The scenarios that also run in NixOS VMs. All scenarios run on the rig, with the same units. Evaluating a host takes
-  # a third of a gigabyte, so these scenarios use few distinct hosts. None uses rig-only features.
-  claims = lib.importJSON ./on-nixos.json;
-  scenarios = import ./scenarios.nix { inherit lib; };
-  describe = claim: cluster: import (scenarios.${claim} + "/nodes.nix") { inherit cluster; };
+  inherit (nixpkgs) lib;
+  inherit (pkgs.stdenv.hostPlatform) isx86_64 system;
+  packages = blixard.packages.${system};
 
-  # Guests are slow to evaluate, so scenarios with the same VMs share a manifest.
-  key =
-    {
-      networks ? { },
-      vms ? { },
-      settings ? { },
-      ...
-    }:
-    builtins.toJSON { inherit networks vms settings; };
-  manifests = lib.genAttrs (lib.unique (map (claim: describe claim key) claims)) (
-    declared:
-    let
-      inherit (builtins.fromJSON declared) networks vms settings;
-    in
-    mkManifest {
-      modules = [
-        {
-          services.blixard.vms = import ./declare.nix { inherit lib; } vms;
-          services.blixard.cluster = settings;
-          services.blixard.networks = networks;
-        }
-      ];
-    }
+  builds = {
+    package = packages.blixard;
+    inherit (packages) docs;
+    inherit (pkgs.callPackages ./rust.nix { inherit (packages) blixard; }) clippy rust-tests;
+    format = pkgs.callPackage ./format.nix { };
+  };
+
+  onNixos = import ./nixos-tests.nix {
+    inherit lib pkgs;
+    module = blixard.nixosModules.default;
+    mkManifest = { modules }: blixard.lib.mkManifest { inherit pkgs modules; };
+  };
+
+  # The NixOS tests of `nix flake check`. It evaluates them in one process, whose memory check_flake.py limits.
+  checked = [
+    "the_templates_service_fails_over"
+    "a_database_is_restored_and_fails_over"
+    "a_host_that_goes_down_is_drained"
+    "one_host_runs_a_vm"
+  ];
+  # NixOS builds one derivation per core at a time, but a laptop has the memory for only one cluster. So each of these
+  # tests depends on the previous one.
+  serialised = lib.listToAttrs (
+    lib.zipListsWith (name: previous: {
+      inherit name;
+      value = onNixos.tests.${name}.overrideTestDerivation { inherit previous; };
+    }) checked ([ builds.rust-tests ] ++ map (name: serialised.${name}) checked)
   );
 
-  test =
-    name: claim: testScript:
-    pkgs.testers.runNixOSTest {
-      inherit name testScript;
-      # `tests/all` checks all scenarios at once.
-      skipLint = true;
-      skipTypeCheck = true;
-      nodes = describe claim (
-        import ./cluster.nix {
-          inherit lib;
-          carry = declared: { manifestFile = manifests.${key declared}; };
-        }
-      );
-      defaults.imports = [
-        module
-        ./host.nix
-      ];
+  # The template, filled in with example values.
+  file = import ../scenarios/docs/getting_started_works_as_written/files.nix;
+  hosts = import ../../hosts/cluster.nix {
+    inherit file;
+    inputs = { inherit blixard nixpkgs; };
+  };
+  ofTemplate = {
+    one-manifest = blixard.lib.oneManifest { inherit hosts pkgs; };
+  }
+  // lib.optionalAttrs isx86_64 {
+    template-fit = import ../../hosts/fit.nix {
+      inherit
+        blixard
+        file
+        hosts
+        pkgs
+        ;
     };
-  # Hosts take much memory to evaluate, so scenarios with the same hosts share a driver.
-  drivers = lib.mapAttrs (_: sharing: (test "blixard" (lib.head sharing) "").driver) (
-    lib.groupBy hostsOf claims
-  );
-  hostsOf = claim: builtins.hashFile "sha256" (scenarios.${claim} + "/nodes.nix");
-  run =
-    claim:
-    pkgs.runCommand "vm-test-run-${claim}"
-      {
-        requiredSystemFeatures = [
-          "kvm"
-          "nixos-test"
-        ];
-        script = pkgs.writeText "${claim}.py" (
-          readFile ../prelude.py + readFile (scenarios.${claim} + "/scenario.py")
-        );
-      }
-      ''
-        mkdir $out
-        LOGFILE=/dev/null ${drivers.${hostsOf claim}}/bin/nixos-test-driver -o $out --test-script $script
-      '';
+  };
 in
 {
-  checks = lib.genAttrs claims run;
-
-  demo =
-    let
-      demo = test "blixard-demo" "the_leaders_host_powers_off" (
-        readFile ../prelude.py + readFile ./demo.py
-      );
-    in
-    pkgs.writeShellApplication {
-      name = "blixard-demo";
-      text = ''
-        case "''${1-}" in
-          "") exec ${demo.driver}/bin/nixos-test-driver ;;
-          --keep)
-            echo "At the prompt: test_script() runs the demo, alpha.execute('blixard status') asks a host, Ctrl-D ends it all."
-            exec ${demo.driverInteractive}/bin/nixos-test-driver
-            ;;
-          *)
-            echo "usage: nix run .#demo [-- --keep]" >&2
-            exit 2
-            ;;
-        esac
-      '';
-    };
+  inherit (onNixos) demo;
+  checks = builds // serialised;
+  tests = onNixos.tests // ofTemplate // import ./evaluation.nix { inherit microvm pkgs; };
+  nixosConfigurations = hosts;
 }

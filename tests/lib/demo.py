@@ -7,6 +7,7 @@ def say(text):
     print(f"\n==> {text}", flush=True)
 
 
+serial_stdout_off()
 say("Booting three hosts and waiting for them to elect a leader")
 start_all()
 leader = named(hosts, wait_for_cluster(hosts)["leader"])

@@ -1,5 +1,5 @@
-# The checks that pass or fail during evaluation, so that they need no build. `nix flake check` has them, and tests/all
-# evaluates them if NIX_PATH has nixpkgs and microvm.nix.
+# The flake's tests that pass or fail during evaluation, so that they need no build. tests/all evaluates them if NIX_PATH has
+# nixpkgs and microvm.nix.
 {
   pkgs,
   # microvm.nix's source
@@ -12,12 +12,14 @@ let
   };
 in
 builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
+  erased-roots = ./erased-roots.nix;
   firewall-reload = ./firewall-reload.nix;
   guest-module = ./guest-module.nix;
   ordinary-hosts = ./ordinary-hosts.nix;
   private-networks = ./private-networks.nix;
   vm-firewalls = ./vm-firewalls.nix;
   services = ./services.nix;
+  shutdown-order = ./shutdown-order.nix;
   small-sites = ./small-sites.nix;
   refusals = ./refusals.nix;
   released-guests = ../released/guests.nix;
