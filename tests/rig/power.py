@@ -9,7 +9,7 @@ import fcntl
 import os
 import struct
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from host import Host
@@ -42,6 +42,10 @@ class Power:
             host.pull_plug()
             self._disks[host.name].remount()
 
+    def snapshot(self, host: Host, directory: str) -> Callable[[], None]:
+        """Takes a snapshot of a directory below the data directory. The result restores it, while the host is off."""
+        return self._disks[host.name].snapshot(directory)
+
 
 class Disk:
     """A file system that a host has at `mount_point`, and that can fail. Create it before the host boots."""
@@ -71,6 +75,20 @@ class Disk:
             yield
         finally:
             self._control(FITHAW, 0)
+
+    def snapshot(self, directory: str) -> Callable[[], None]:
+        """Copies a directory at one moment. The result writes it back in place, so that each file keeps its identity."""
+        live = self._directory / directory
+        saved = self._image.with_name("snapshot")
+        run("rm", "-rf", str(saved))
+        with self.frozen():
+            run("cp", "--archive", str(live), str(saved))
+
+        def restore() -> None:
+            run("cp", "--archive", "--no-target-directory", str(saved), str(live))
+            run("sync", "--file-system", str(live))
+
+        return restore
 
     def _control(self, request: int, argument: int) -> None:
         directory = os.open(self._directory, os.O_RDONLY)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyReport, Guard, Order, PrimaryOrder};
-use blixard_core::types::{Generation, Timestamp};
+use blixard_core::types::{Generation, NodeId, Timestamp};
 use blixard_host::migration::MigrationHold;
 use blixard_host::relay::Status;
 use blixard_host::run_dir;
@@ -16,6 +16,7 @@ use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
+use crate::wire::Position;
 use crate::worker::Worker;
 
 pub mod arrival;
@@ -63,11 +64,22 @@ struct Stored {
     /// Whether a comparison has found a difference that the note does not record yet.
     #[serde(default)]
     differs: bool,
+    /// See [`Replica::position`]. A claim outlasts the relay, so the next one must still detect a rollback.
+    #[serde(default)]
+    positions: Vec<(NodeId, Position)>,
 }
 
 impl Stored {
     const fn new(since: Generation, guard: Guard) -> Self {
-        Self { since, guard, successor_guard: None, mirrors: None, stamp: None, differs: false }
+        Self { since, guard, successor_guard: None, mirrors: None, stamp: None, differs: false, positions: Vec::new() }
+    }
+
+    fn replica_for(&self, order: &PrimaryOrder) -> Replica {
+        let mut replica = Replica::new(order.clone(), self.guard_for(order));
+        if let Some((_, position)) = self.positions.iter().find(|(standby, _)| *standby == order.standby) {
+            replica.position = *position;
+        }
+        replica
     }
 
     fn guard_for(&self, order: &PrimaryOrder) -> Guard {
@@ -106,9 +118,9 @@ impl<'a> Primary<'a> {
             }
             _ => None,
         };
-        let recover = |order: &PrimaryOrder| {
-            let guard = stored.as_ref().map_or_else(|| Guard::recover(None, order), |stored| stored.guard_for(order));
-            Replica::new(order.clone(), guard)
+        let recover = |order: &PrimaryOrder| match &stored {
+            Some(stored) => stored.replica_for(order),
+            None => Replica::new(order.clone(), Guard::recover(None, order)),
         };
         let since = order.as_ref().map(|order| order.since).unwrap_or_default();
         let mut primary = Self {
@@ -265,6 +277,7 @@ impl<'a> Primary<'a> {
     fn store(&mut self) -> bool {
         self.state.guard = self.replicas.first().map_or(Guard::Free, |replica| replica.guard);
         self.state.successor_guard = self.replicas.get(1).map(|replica| replica.guard);
+        self.state.positions = self.replicas.iter().map(|replica| (replica.order.standby, replica.position)).collect();
         if self.stored.as_ref() != Some(&self.state) {
             match run_dir::write(&self.worker.settings().run_dir.relay_primary(&self.worker.instance), &self.state) {
                 Ok(()) => self.stored = Some(self.state.clone()),

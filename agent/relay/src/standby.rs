@@ -17,6 +17,7 @@ mod closed;
 mod copy;
 mod edits;
 mod flusher;
+mod position;
 mod session;
 mod set_aside;
 mod undo;

@@ -19,7 +19,8 @@ pub const MAX_IMAGE_BYTES: u64 = 1 << 50;
 
 /// The BLAKE3 hash of a chunk.
 pub type Digest = [u8; 32];
-/// A random name for the content of a copy. A primary that recognises it knows which chunks may differ.
+/// A random name for the content of a copy. A primary that recognises it, and accepts the copy's [`Proof`], knows
+/// which chunks may differ.
 pub type Lineage = [u8; 16];
 
 /// Returns the name of the state in which a connection leaves the copy, from the new lineage in its [`Hello`].
@@ -96,13 +97,56 @@ pub enum Content {
     Unknown,
 }
 
-/// The payload of a response. A relay of release 0.1.0 sends none, and ignores it.
+/// The first part of a response's payload. A relay of release 0.1.0 sends none, and ignores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Durability {
     /// With [`Content::Unknown`]: the copy had the lineage that the primary knows, until it lost its unsynced writes.
     Crashed,
-    /// For a ping or a note: this many of the connection's requests are on disk.
+    /// This many of the connection's requests are on disk, which is none in a welcome.
     Synced(u64),
     /// With [`Content::Unknown`]: the primary has sent the [`closed_lineage`] of the copy, which has not changed since.
     Closed,
+}
+
+/// How far a copy has come. It grows with each sync that the standby reports, and goes back only with the standby's disk.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct Position {
+    /// The attempt of the last sync.
+    pub attempt: Attempt,
+    pub syncs: u64,
+}
+
+impl Position {
+    /// Returns the position of a copy that has not been synced since it was made in `attempt`.
+    pub const fn first(attempt: Attempt) -> Self {
+        Self { attempt, syncs: 0 }
+    }
+}
+
+/// Shows which writes a copy has. It follows the [`Durability`]; a relay of release 0.4.0 sends none, and ignores it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Proof {
+    /// The copy has every write that the standby has reported as synced, up to this position.
+    pub position: Position,
+    /// In a welcome: the [`closed_lineage`] of the connection of which the copy has all writes, synced or not.
+    pub closed: Option<Lineage>,
+}
+
+/// The whole payload of a response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Receipt {
+    pub durability: Option<Durability>,
+    pub proof: Option<Proof>,
+}
+
+impl Receipt {
+    pub fn encode(durability: Durability, proof: Proof) -> Vec<u8> {
+        postcard::to_stdvec(&(durability, proof)).expect("it is serialisable")
+    }
+
+    /// Returns as much as the standby's release has sent.
+    pub fn decode(payload: &[u8]) -> Self {
+        let Ok((durability, rest)) = postcard::take_from_bytes(payload) else { return Self::default() };
+        Self { durability: Some(durability), proof: postcard::from_bytes(rest).ok() }
+    }
 }

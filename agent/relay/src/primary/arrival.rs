@@ -118,7 +118,7 @@ impl Primary<'_> {
         let handoff = self.worker.replace_handoff(None);
         self.open_mirrored_images();
         match self.replicas.first_mut().zip(handoff) {
-            Some((replica, handoff)) => replica.lineage = handoff.lineage,
+            Some((replica, handoff)) => replica.inherit(&handoff),
             None => self.mark_all_dirty(),
         }
     }

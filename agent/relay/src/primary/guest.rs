@@ -175,7 +175,7 @@ impl Primary<'_> {
         let handoff = self.worker.replace_handoff(None);
         let handoff = handoff.filter(|handoff| handoff.describes(&self.directory(), &note.images));
         if let Some((replica, handoff)) = self.replicas.first_mut().zip(handoff) {
-            replica.lineage = handoff.lineage;
+            replica.inherit(&handoff);
         } else {
             self.account_for(Some(&stamp));
             if !was_open {

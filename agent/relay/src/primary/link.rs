@@ -18,7 +18,7 @@ use super::verify::Verification;
 use crate::channel::Channel;
 use crate::chunks::Chunks;
 use crate::service::lock;
-use crate::wire::{Content, Durability, Hello, Lineage, PROTOCOL, Request, closed_lineage};
+use crate::wire::{Content, Durability, Hello, Lineage, PROTOCOL, Receipt, Request, closed_lineage};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a response that no guest is waiting for.
@@ -308,52 +308,71 @@ impl Primary<'_> {
     }
 
     /// Starts using a connection that the standby has accepted.
-    pub(super) fn open_link(
-        &mut self,
-        index: usize,
-        lineage: Lineage,
-        content: Content,
-        durability: Option<Durability>,
-    ) {
-        let is_running = self.tracking() != Some(Tracking::Stopped);
+    pub(super) fn open_link(&mut self, index: usize, lineage: Lineage, content: Content, receipt: Receipt) {
         let replica = &mut self.replicas[index];
+        let has_lineage =
+            content == Content::Known || matches!(receipt.durability, Some(Durability::Closed | Durability::Crashed));
+        let is_rolled_back = replica.is_rolled_back(receipt.proof);
+        let has_closed = replica.has_closed(receipt);
+
         if content != Content::Known {
             replica.lineage = lineage;
         }
+        replica.position = receipt.proof.map(|proof| proof.position).unwrap_or_default();
         replica.closed_lineage = Some(closed_lineage(replica.order.attempt, lineage));
         replica.error = None;
         replica.backoff.failures = 0;
         replica.backoff.failing_since = None;
-        // A standby syncs its copy before it accepts a connection.
-        let unsynced = std::mem::take(&mut replica.unsynced);
-        let mut resync = None;
+        let mut unsynced = replica.unsynced.carry_over();
+
+        if is_rolled_back && has_lineage {
+            tracing::warn!(instance = %self.worker.instance, "the standby's disk was rolled back; comparing all data");
+        }
         if replica.guard.may_diverge() {
-            match (content, durability) {
-                (Content::Known, _) | (Content::Unknown, Some(Durability::Closed)) => {}
-                (Content::Unknown, Some(Durability::Crashed)) => replica.dirty.append(&mut unsynced.into_chunks()),
-                _ => replica.mark_all_dirty(self.source.as_ref()),
+            if is_rolled_back || !has_lineage {
+                replica.mark_all_dirty(self.source.as_ref());
+            } else if !has_closed {
+                replica.dirty.append(&mut unsynced);
             }
-            let own = replica.order.bandwidth_mib;
-            let may_wait = is_running && own.is_none() && replica.dirty.count() > LARGE_RESYNC_CHUNKS;
-            resync =
-                Some(Resync::new(content == Content::Blank, own.or(self.worker.settings().bandwidth_mib), may_wait));
-            // The count continues after an interruption.
-            if replica.backoff.synced_at.is_some() || content != Content::Known {
-                replica.sent_bytes = 0;
-            }
+            self.begin_resync(index, content);
+        } else if is_rolled_back {
+            replica.mark_all_dirty(self.source.as_ref());
+            replica.guard.invalidate();
+            replica.disconnect();
         } else {
-            // The copy lacks only the writes that QEMU sends again.
-            replica.dirty = Chunks::default();
-            replica.stalled_since = None;
-            if !std::mem::take(&mut replica.unanswered).is_empty()
-                && let Some(server) = &mut self.guest.server
-            {
-                server.disconnect();
-            }
+            self.resume_claim(index);
+        }
+    }
+
+    fn begin_resync(&mut self, index: usize, content: Content) {
+        let is_running = self.tracking() != Some(Tracking::Stopped);
+        let replica = &mut self.replicas[index];
+        let own_limit = replica.order.bandwidth_mib;
+        let may_wait = is_running && own_limit.is_none() && replica.dirty.count() > LARGE_RESYNC_CHUNKS;
+        let limit = own_limit.or(self.worker.settings().bandwidth_mib);
+
+        // The count continues after an interruption.
+        if replica.backoff.synced_at.is_some() || content != Content::Known {
+            replica.sent_bytes = 0;
         }
         if let Some(link) = replica.connection.link_mut() {
             link.is_open = true;
-            link.resync = resync;
+            link.resync = Some(Resync::new(content == Content::Blank, limit, may_wait));
+        }
+    }
+
+    /// Continues with a copy that lacks only the unanswered writes. QEMU sends those again once it has reconnected.
+    fn resume_claim(&mut self, index: usize) {
+        let replica = &mut self.replicas[index];
+        replica.dirty = Chunks::default();
+        replica.stalled_since = None;
+        if !std::mem::take(&mut replica.unanswered).is_empty()
+            && let Some(server) = &mut self.guest.server
+        {
+            server.disconnect();
+        }
+        if let Some(link) = replica.connection.link_mut() {
+            link.is_open = true;
         }
     }
 }

@@ -16,7 +16,8 @@ use super::source::Source;
 use super::unsynced::Unsynced;
 use super::verify::Verification;
 use crate::chunks::{CHUNK_BYTES, Chunks};
-use crate::wire::Lineage;
+use crate::handoff::Handoff;
+use crate::wire::{Durability, Lineage, Position, Proof, Receipt};
 
 /// A stopped instance waits this long for the target of its move to become reachable.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,6 +53,8 @@ pub struct Replica {
     pub dirty: Chunks,
     pub unsynced: Unsynced,
     pub lineage: Lineage,
+    /// The last position that the standby has reported. A copy at an earlier one may differ in any chunk.
+    pub position: Position,
     /// The [`closed_lineage`](crate::wire::closed_lineage) of the last connection that the standby has accepted.
     pub closed_lineage: Option<Lineage>,
     /// Writes whose connection was lost while a claim was held.
@@ -81,6 +84,7 @@ impl Replica {
             dirty: Chunks::default(),
             unsynced: Unsynced::default(),
             lineage: blixard_cluster::pki::random(),
+            position: Position::default(),
             closed_lineage: None,
             unanswered: Vec::new(),
             stalled_since: None,
@@ -107,6 +111,30 @@ impl Replica {
         self.awaits_seal_since = order.awaits_seal.then(|| self.awaits_seal_since.unwrap_or_else(Instant::now));
         self.guard.observe(&order);
         self.order = order;
+    }
+
+    /// Expects the copy that the previous primary makes of its volumes.
+    pub fn inherit(&mut self, handoff: &Handoff) {
+        self.lineage = handoff.lineage;
+        // That host may have had a copy of the same lineage before, but only in an earlier attempt.
+        self.position = Position::first(handoff.attempt);
+    }
+
+    /// Returns whether a welcome shows that the standby's disk has gone back behind writes that it had synced.
+    pub fn is_rolled_back(&self, proof: Option<Proof>) -> bool {
+        match proof {
+            Some(proof) => proof.position < self.position,
+            // A standby that has stopped sending proofs runs an older release again, perhaps with the rest of its disk.
+            None => self.position.syncs > 0,
+        }
+    }
+
+    /// Returns whether a welcome shows that the copy has even the unsynced writes of the last connection.
+    pub fn has_closed(&self, receipt: Receipt) -> bool {
+        match receipt.proof {
+            Some(proof) => proof.closed == self.closed_lineage,
+            None => receipt.durability != Some(Durability::Crashed),
+        }
     }
 
     pub fn is_open(&self) -> bool {

@@ -13,7 +13,7 @@ use super::nbd::{Kind, Server};
 use super::replica::{PendingWrite, Replica};
 use super::source::Source;
 use crate::qemu::Activity;
-use crate::wire::{Durability, Request, Response};
+use crate::wire::{Durability, Receipt, Request, Response};
 
 /// No further writes are read while a standby has not acknowledged this many bytes, or requests.
 const MAX_PENDING_BYTES: u64 = 8 << 20;
@@ -153,24 +153,19 @@ impl Primary<'_> {
         link.channel.receive()?;
         while let Some(link) = self.replicas[index].connection.link_mut() {
             let Some((response, payload)) = link.channel.next()? else { break };
-            let durability = postcard::from_bytes(payload).ok();
+            let receipt = Receipt::decode(payload);
             match response {
                 Response::Denied(denial) => {
                     self.replicas[index].handle_denial(denial, self.worker.settings().stall_timeout);
                 }
                 Response::Failed(message) => self.replicas[index].handle_failure(&message),
-                response => self.complete_request(index, &response, durability)?,
+                response => self.complete_request(index, &response, receipt)?,
             }
         }
         Ok(())
     }
 
-    fn complete_request(
-        &mut self,
-        index: usize,
-        response: &Response,
-        durability: Option<Durability>,
-    ) -> io::Result<()> {
+    fn complete_request(&mut self, index: usize, response: &Response, receipt: Receipt) -> io::Result<()> {
         let replica = &mut self.replicas[index];
         let Some(link) = replica.connection.link_mut() else { return Ok(()) };
         let is_expected = |(_, purpose): &(Instant, Purpose)| match purpose {
@@ -181,8 +176,11 @@ impl Primary<'_> {
         if !link.pending.front().is_some_and(is_expected) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the standby sent an unexpected response"));
         }
-        if let Some(Durability::Synced(requests)) = durability {
+        if link.is_open
+            && let Some(Durability::Synced(requests)) = receipt.durability
+        {
             replica.unsynced.confirm(requests, link.sent);
+            replica.position = receipt.proof.map(|proof| proof.position).unwrap_or_default();
         }
         let differs = *response == Response::Differs;
         let (sent_at, purpose) = link.pending.pop_front().expect("the request was checked above");
@@ -191,7 +189,7 @@ impl Primary<'_> {
         }
         match (purpose, response) {
             (Purpose::Hello(lineage), Response::Welcome(content)) => {
-                self.open_link(index, lineage, *content, durability);
+                self.open_link(index, lineage, *content, receipt);
             }
             (Purpose::Guest(pending), _) => {
                 link.guest_bytes -= if pending.write.kind == Kind::Data { pending.write.extent.bytes } else { 0 };

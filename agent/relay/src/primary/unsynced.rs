@@ -1,4 +1,5 @@
-//! The chunks that a standby has been sent, but may not have on its disk. Only these need a resync after it has crashed.
+//! The chunks that a standby has been sent, but may not have on its disk. Only these need a resync unless it has closed
+//! its copy.
 
 use std::ops::Range;
 
@@ -27,7 +28,14 @@ impl Unsynced {
         }
     }
 
-    pub fn into_chunks(mut self) -> Chunks {
+    /// Begins a new connection, whose first sync covers the chunks so far. Returns them.
+    pub fn carry_over(&mut self) -> Chunks {
+        let chunks = std::mem::take(self).into_chunks();
+        self.recent = chunks.clone();
+        chunks
+    }
+
+    fn into_chunks(mut self) -> Chunks {
         self.earlier.append(&mut self.recent);
         self.earlier
     }

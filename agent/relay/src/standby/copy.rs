@@ -3,6 +3,7 @@
 //! ```text
 //!   vms/.standby/db-0/copy.json   the record
 //!                     images/     the images, which become vms/db-0 at a promotion
+//!                     position    how far the images have come
 //!                     undo/       the last complete copy's version of the blocks that a resync has overwritten
 //! ```
 
@@ -29,6 +30,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::closed::Closed;
+use super::position::PositionFile;
 use super::undo;
 use crate::handoff::Handoff;
 use crate::qemu::Activity;
@@ -259,6 +261,10 @@ impl Copy {
 
     pub fn undo(&self) -> PathBuf {
         self.directory.join("undo")
+    }
+
+    pub fn open_position(&self) -> io::Result<PositionFile> {
+        PositionFile::open(&self.directory.join("position"), self.record().attempt)
     }
 
     pub fn error(&self) -> impl Fn(io::Error) -> CopyError + use<> {

@@ -1,65 +1,103 @@
-//! Syncs a copy in the background. That reveals disk errors early, and keeps the sync before a failover short.
+//! Syncs a copy in the background, and advances its position. That also reveals disk errors early, and keeps the sync
+//! before a failover short.
 
 use std::fs::File;
-use std::sync::Arc;
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
-use std::{io, thread};
+
+use blixard_core::types::Attempt;
+
+use super::position::PositionFile;
+use crate::service::lock;
+use crate::wire::Position;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The thread ends when this is dropped.
 pub struct Flusher {
-    written: SyncSender<()>,
     errors: Receiver<io::Error>,
-    position: Arc<Position>,
-    _running: SyncSender<()>,
+    progress: Arc<Progress>,
+    /// The thread ends when the sender is dropped.
+    thread: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
-/// The numbers of the last request that has changed the files, and of the last such request that is on disk.
-#[derive(Default)]
-struct Position {
+struct Progress {
+    /// The number of the last request that needs a sync.
     written: AtomicU64,
-    synced: AtomicU64,
+    synced: Mutex<Synced>,
+}
+
+/// How many of the connection's requests are on disk, and the position that proves it.
+#[derive(Clone, Copy)]
+pub struct Synced {
+    pub requests: u64,
+    pub position: Position,
 }
 
 impl Flusher {
     /// Starts syncing `files`. The kernel reports an error once to each open file, so they must be opened separately.
-    pub fn start(files: Vec<File>) -> io::Result<Self> {
-        let (written, writes) = mpsc::sync_channel(1);
+    pub fn start(files: Vec<File>, mut position: PositionFile, attempt: Attempt) -> io::Result<Self> {
         let (failed, errors) = mpsc::sync_channel(1);
         let (running, stopped) = mpsc::sync_channel(0);
-        let position = Arc::new(Position::default());
-        let shared = Arc::clone(&position);
-        thread::Builder::new().name("flusher".to_owned()).spawn(move || {
-            while writes.recv().is_ok() && stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let written = shared.written.load(Ordering::SeqCst);
-                if let Err(error) = files.iter().try_for_each(File::sync_data) {
+        let synced = Mutex::new(Synced { requests: 0, position: position.position() });
+        let progress = Arc::new(Progress { written: AtomicU64::new(0), synced });
+
+        let shared = Arc::clone(&progress);
+        let thread = thread::Builder::new().name("flusher".to_owned()).spawn(move || {
+            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                if let Err(error) = shared.flush(&files, &mut position, attempt) {
                     _ = failed.send(error);
                     return;
                 }
-                shared.synced.store(written, Ordering::SeqCst);
             }
         })?;
-        Ok(Self { written, errors, position, _running: running })
+        Ok(Self { errors, progress, thread: Some((running, thread)) })
     }
 
     /// Returns how many of the first `executed` requests are on disk.
-    pub fn synced(&self, executed: u64) -> u64 {
-        let synced = self.position.synced.load(Ordering::SeqCst);
-        if synced == self.position.written.load(Ordering::SeqCst) { executed } else { synced }
+    pub fn synced(&self, executed: u64) -> Synced {
+        let synced = *lock(&self.progress.synced);
+        if synced.requests == self.progress.written.load(Ordering::SeqCst) {
+            Synced { requests: executed, ..synced }
+        } else {
+            synced
+        }
     }
 
-    /// Schedules a sync, because the request of this number has changed the files.
+    /// Schedules a sync for the request of this number.
     pub fn notify(&self, request: u64) {
-        self.position.written.store(request, Ordering::SeqCst);
-        // If the queue is full, one is scheduled already.
-        _ = self.written.try_send(());
+        self.progress.written.store(request, Ordering::SeqCst);
     }
 
     /// Returns the error of a sync, if one has failed.
     pub fn check(&self) -> io::Result<()> {
         self.errors.try_recv().map_or(Ok(()), Err)
+    }
+}
+
+impl Drop for Flusher {
+    /// Waits for the thread, which could otherwise overwrite the position of the next connection.
+    fn drop(&mut self) {
+        if let Some((running, thread)) = self.thread.take() {
+            drop(running);
+            _ = thread.join();
+        }
+    }
+}
+
+impl Progress {
+    fn flush(&self, files: &[File], position: &mut PositionFile, attempt: Attempt) -> io::Result<()> {
+        let requests = self.written.load(Ordering::SeqCst);
+        if requests == lock(&self.synced).requests {
+            return position.check();
+        }
+
+        files.iter().try_for_each(File::sync_data)?;
+        position.advance(attempt)?;
+        *lock(&self.synced) = Synced { requests, position: position.position() };
+        Ok(())
     }
 }

@@ -26,7 +26,8 @@ use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{self, ChunkBuffer, next_data, open_direct};
 use crate::mailbox::{Incoming, wait};
 use crate::wire::{
-    self, Digest, Durability, Extent, Hello, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, Request, Response,
+    self, Digest, Durability, Extent, Hello, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, Proof, Receipt, Request,
+    Response,
 };
 use crate::worker::Worker;
 
@@ -77,7 +78,8 @@ struct Target {
 /// What the primary may assume about the copy.
 struct Welcome {
     content: wire::Content,
-    durability: Option<Durability>,
+    durability: Durability,
+    proof: Proof,
 }
 
 pub struct Session {
@@ -98,8 +100,8 @@ impl Session {
         let Incoming { mut channel, hello, note, .. } = incoming;
         let opened = Target::open(worker, copy, mode, &hello, &note);
         match &opened {
-            Ok((_, Welcome { content, durability })) => {
-                respond(&mut channel, &Response::Welcome(*content), *durability);
+            Ok((_, Welcome { content, durability, proof })) => {
+                channel.send(&Response::Welcome(*content), &Receipt::encode(*durability, *proof));
             }
             Err(error) => channel.send(&Response::Failed(error_chain(error)), &[]),
         }
@@ -111,7 +113,7 @@ impl Session {
             channel,
             target,
             closed_lineage: wire::closed_lineage(hello.attempt, hello.lineages[1]),
-            confirmed_lineage: matches!(welcome.durability, Some(Durability::Closed)).then_some(hello.lineages[0]),
+            confirmed_lineage: (welcome.durability == Durability::Closed).then_some(hello.lineages[0]),
             used_at: now(),
         })
     }
@@ -139,11 +141,11 @@ impl Session {
         let mut responses = Vec::new();
         if self.target.images.iter().any(|image| image.undo.is_some()) {
             for (request, payload) in self.stage_batch(copy)? {
-                responses.push((self.target.execute(copy, request, &payload)?, self.target.durability(request)));
+                responses.push((self.target.execute(copy, request, &payload)?, self.target.receipt(request)));
             }
         }
         while let Some((request, payload)) = self.channel.next()? {
-            responses.push((self.target.execute(copy, request, payload)?, self.target.durability(request)));
+            responses.push((self.target.execute(copy, request, payload)?, self.target.receipt(request)));
         }
         for image in std::mem::take(&mut self.target.unsynced) {
             self.target.images[image].file.sync_data().map_err(|error| copy.lose_writes(error))?;
@@ -153,8 +155,8 @@ impl Session {
         } else if self.used_at.1.elapsed() > IDLE_TIMEOUT {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
-        for (response, durability) in &responses {
-            respond(&mut self.channel, response, *durability);
+        for (response, receipt) in &responses {
+            self.channel.send(response, receipt);
         }
         Ok(())
     }
@@ -200,9 +202,19 @@ impl Session {
     }
 }
 
-fn respond(channel: &mut Channel, response: &Response, durability: Option<Durability>) {
-    let payload = durability.map(|durability| postcard::to_stdvec(&durability).expect("it is serialisable"));
-    channel.send(response, &payload.unwrap_or_default());
+/// Returns what the copy's record says about the lineage that the primary knows.
+fn durability_of(copy: &Copy, hello: &Hello, note: &Note) -> Durability {
+    let known = Some(hello.lineages[0]);
+    if copy.closed_as() == known && hello.images == copy.complete_images() {
+        return Durability::Closed;
+    }
+
+    // A copy that was rolled back also looks crashed. A primary of release 0.4.0 cannot tell by the position.
+    let is_recent = note.checkpoint <= copy.stored().note.checkpoint.saturating_add(1);
+    if copy.stored().crashed_lineage == known && is_recent && copy.has_files(&hello.images) {
+        return Durability::Crashed;
+    }
+    Durability::Synced(0)
 }
 
 fn now() -> (Timestamp, Instant) {
@@ -236,12 +248,10 @@ impl Target {
             Self::prepare_resync(copy, hello)?;
         }
         let is_known = copy.stored().lineage == Some(hello.lineages[0]) && copy.has_files(&hello.images);
-        // A copy that was rolled back also has unsynced writes of another boot, but lacks far more than those.
-        let has_crashed = copy.stored().crashed_lineage == Some(hello.lineages[0])
-            && note.checkpoint <= copy.stored().note.checkpoint.saturating_add(1)
-            && copy.has_files(&hello.images);
-        let is_closed = copy.closed_as() == Some(hello.lineages[0]) && hello.images == copy.complete_images();
-        let durability = if is_closed { Some(Durability::Closed) } else { has_crashed.then_some(Durability::Crashed) };
+        let durability = durability_of(copy, hello, &note);
+        let position = copy.open_position().map_err(&failed)?;
+        let proof = Proof { position: position.position(), closed: copy.closed_as() };
+
         copy.close_as(None);
         let boot = copy.boot();
         let is_temporary = mode == CopyMode::Move && !copy.is_worth_keeping();
@@ -267,13 +277,14 @@ impl Target {
             false => wire::Content::Unknown,
         };
         let files = hello.images.iter().map(|spec| open_file(&copy.images().join(&spec.name), OFlags::RDONLY));
-        let flusher = files.collect::<io::Result<_>>().and_then(Flusher::start).map_err(failed)?;
+        let files = files.collect::<io::Result<_>>().map_err(&failed)?;
+        let flusher = Flusher::start(files, position, hello.attempt).map_err(failed)?;
         let unsynced = BTreeSet::new();
         let unverified = VecDeque::new();
         let buffer = ChunkBuffer::new();
         Ok((
             Self { images, note, syncs_writes, unsynced, unverified, buffer, flusher, requests: 0 },
-            Welcome { content, durability },
+            Welcome { content, durability, proof },
         ))
     }
 
@@ -310,13 +321,22 @@ impl Target {
     }
 
     /// Returns the payload of the response to `request`, which has just been executed.
-    fn durability(&self, request: Request) -> Option<Durability> {
-        matches!(request, Request::Ping | Request::Note).then(|| Durability::Synced(self.flusher.synced(self.requests)))
+    fn receipt(&self, request: Request) -> Vec<u8> {
+        if !matches!(request, Request::Ping | Request::Note) {
+            return Vec::new();
+        }
+        let synced = self.flusher.synced(self.requests);
+        Receipt::encode(Durability::Synced(synced.requests), Proof { position: synced.position, closed: None })
     }
 
     fn execute(&mut self, copy: &mut Copy, request: Request, payload: &[u8]) -> Result<Response, SessionError> {
         let is_resyncing = copy.record().content == Content::Partial;
         self.requests += 1;
+        if self.requests == 1 {
+            // The position must also cover the last writes of the previous connection. It advances only now that the
+            // primary has checked it: repeated welcomes would let a copy that was rolled back catch up.
+            self.flusher.notify(self.requests);
+        }
         self.limit_undo(copy)?;
         match request {
             Request::Ping => {}
@@ -412,9 +432,8 @@ impl Target {
         // The end of a resync syncs everything, and nothing relies on the copy before that.
         if self.syncs_writes && copy.record().content == Content::Complete {
             self.unsynced.insert(extent.image);
-        } else {
-            self.flusher.notify(self.requests);
         }
+        self.flusher.notify(self.requests);
         Ok(())
     }
 

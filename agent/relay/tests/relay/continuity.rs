@@ -305,8 +305,9 @@ fn a_resync_after_a_crash_of_the_standby_reads_only_the_last_writes() {
     let mut cluster = Cluster::new(blixard_core::replication::CopyMode::Replica, 4);
     cluster.start_guest();
     cluster.wait_for_copy(CopyState::InSync);
-    // A new connection shows that the first copy is on disk.
-    cluster.network().cut();
+    // A new relay does not count the first copy among the unsynced writes.
+    cluster.hosts[0].stop_relay();
+    cluster.hosts[0].start_relay();
     cluster.write(MIB, Change::Data(pattern(1, 4096)));
     // No confirmation of a sync arrives from here on.
     cluster.network().hold_after(0);

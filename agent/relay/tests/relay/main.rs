@@ -19,6 +19,7 @@ mod peers;
 mod released;
 mod replicas;
 mod resyncs;
+mod rollbacks;
 mod slow_standbys;
 mod verify;
 

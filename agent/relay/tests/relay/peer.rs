@@ -63,8 +63,10 @@ impl Peer {
         self.0.write_all(frame)?;
         let mut prefix = [0; 8];
         self.0.read_exact(&mut prefix)?;
-        let mut header = vec![0; u32::from_be_bytes(*prefix.first_chunk().unwrap()) as usize];
-        self.0.read_exact(&mut header)?;
-        Ok(postcard::from_bytes(&header).unwrap())
+        let header_bytes = u32::from_be_bytes(*prefix.first_chunk().unwrap()) as usize;
+        let payload_bytes = u32::from_be_bytes(*prefix.last_chunk().unwrap()) as usize;
+        let mut message = vec![0; header_bytes + payload_bytes];
+        self.0.read_exact(&mut message)?;
+        Ok(postcard::from_bytes(&message[..header_bytes]).unwrap())
     }
 }

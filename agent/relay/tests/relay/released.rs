@@ -10,7 +10,9 @@ use blixard_core::replication::{CopyMode, Denial};
 use blixard_core::types::{Attempt, BootTime};
 use blixard_host::files::FileIdentity;
 use blixard_relay::migration::wire as migration;
-use blixard_relay::wire::{self, Content, Durability, Extent, Hello, ImageSpec, Request, Response};
+use blixard_relay::wire::{
+    self, Content, Durability, Extent, Hello, ImageSpec, Position, Proof, Receipt, Request, Response,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -74,6 +76,18 @@ fn the_messages_about_volumes_keep_their_released_bytes() {
 fn the_durability_of_a_copy_keeps_its_released_bytes() {
     let payloads = [Durability::Crashed, Durability::Synced(300), Durability::Closed];
     assert_eq!(payloads.map(|payload| postcard::to_stdvec(&payload).unwrap()), [&[0][..], &[1, 0xac, 2], &[2]]);
+}
+
+#[test]
+fn a_proof_is_invisible_to_a_released_primary_and_absent_from_a_released_standby() {
+    let proof = Proof { position: Position { attempt: Attempt(300), syncs: 7 }, closed: None };
+    let payload = Receipt::encode(Durability::Synced(2), proof);
+    assert_eq!(payload, [1, 2, 0xac, 2, 7, 0]);
+    assert_eq!(postcard::from_bytes(&payload), Ok(Durability::Synced(2)));
+
+    assert_eq!(Receipt::decode(&payload).proof, Some(proof));
+    assert_eq!(Receipt::decode(&[1, 2]), Receipt { durability: Some(Durability::Synced(2)), proof: None });
+    assert_eq!(Receipt::decode(&[]), Receipt::default());
 }
 
 /// Both relays derive this name, and it is stored across a reboot into another release.

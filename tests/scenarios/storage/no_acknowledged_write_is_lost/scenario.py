@@ -22,7 +22,7 @@ hosts = [gamma, alpha, beta]  # the first one never loses power, so it answers f
 power = Power([alpha, beta])
 ledgers = {instance: Ledger(hosts, instance, is_always_busy=True) for instance in SYNCS_EVERY_WRITE}
 # The first rounds always cut the power during a resync, and with a copy in sync.
-FIXED_ROUNDS, FIXED_SEED = 2, 19678
+FIXED_ROUNDS, FIXED_SEED = 2, 151297
 rounds, seed = rounds_and_seed(rounds=FIXED_ROUNDS + 1)
 counts = collections.Counter()
 failovers = {"until the hypervisor starts": [], "until the first acknowledged write": []}  # seconds
@@ -56,6 +56,22 @@ def begin_resync(instance, roles):
     roles[STANDBY].start()
     wait_for("the resync", lambda: (relay_status(roles[PRIMARY], instance), standby_of(gamma, instance)),
              lambda seen: seen[0]["progress"] or seen[1].get("state") == "in-sync")
+
+
+def roll_back_standby(instance, roles):
+    """Returns once the standby has met its primary again. Until then, only the primary could detect the rollback."""
+    restore = power.snapshot(roles[STANDBY], f"vms/.standby/{instance}")
+    # Long enough for the standby to report several syncs.
+    ledgers[instance].wait_for_writes(records=600)
+    # Later records would be in the same chunk, whose resync would hide a loss.
+    gamma.succeed(f"blixard vm pause {instance}", timeout=MAX_WAIT)
+    power.cut(roles[STANDBY])
+    wait_for("the copy to be out of sync", lambda: standby_of(gamma, instance), lambda seen: seen["state"] != "in-sync")
+
+    restore()
+    roles[STANDBY].start()
+    wait_for("the resync", lambda: standby_of(gamma, instance), lambda seen: seen["state"] == "in-sync")
+    gamma.succeed(f"blixard volume verify {instance} --standby", f"blixard vm resume {instance}", timeout=MAX_WAIT)
 
 
 def vm_of(instance):
@@ -111,6 +127,7 @@ DISTURBANCES = {
     "the VM is stopped by force and started": Disturbance(2, force_restart, 4),
     "the cluster shuts down and starts": Disturbance(2, shut_down_cluster, 6),
     "both hosts reboot, the standby first": Disturbance(2, reboot_both, 6),
+    "the standby's disk is rolled back": Disturbance(3, roll_back_standby, 1),
 }
 
 # The hosts in `absent` stay off until the cluster has reacted. The others boot at once.
