@@ -11,6 +11,7 @@ use blixard_host::import::ImportError;
 use blixard_host::volumes::progress::Progress;
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::client::{Client, Connection, Interceptor, connect_local, new_client};
+use blixard_proto::problem::Subject;
 use blixard_proto::state::VolumeState;
 use tokio::runtime::Handle;
 use tonic::{Response, Status};
@@ -63,6 +64,12 @@ impl Overview {
     /// Returns whether any host reports a damaged backup at `location`.
     pub fn reports_damage_in(&self, location: &str) -> bool {
         self.problems.iter().any(|problem| problem.is_damage_in(location))
+    }
+
+    /// Like [`Self::reports_damage_in`], for the backups of one instance.
+    pub fn reports_damage_of(&self, instance: &InstanceId, location: &str) -> bool {
+        let subject = Subject::Instance(&instance.to_string()).into();
+        self.problems.iter().any(|problem| problem.is_damage_in(location) && problem.subject.as_ref() == Some(&subject))
     }
 }
 

@@ -82,7 +82,7 @@ fn damaged(host: &str, instance: &str, history: &BackupHistory, targets: &Backup
             // Release 0.3.0 reports every incremental backup as damaged, which a verification corrects.
             format!(
                 "check that storage, and run {verify}; if a backup stays damaged, make a new one, \
-                 delete the damaged one, and verify again"
+                 which may repair it; otherwise delete the damaged one, and verify again"
             )
         };
         let names = names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");

@@ -67,14 +67,24 @@ impl Operation<'_> {
         let is_verified = made.entry.metadata.as_ref().ok().and_then(|new| Some(new.incremental.as_ref()?.verified));
         let incomplete =
             base.and_then(|base| Some((catalog.get(base.name)?.clone(), Some(store.evident_damage(base)?))));
-        if incomplete.is_some() || base.is_some_and(|base| store.shares_damage(base)) {
+        let has_found_damage = incomplete.is_some() || base.is_some_and(|base| store.shares_damage(base));
+        if has_found_damage {
             self.record(store, catalog, incomplete.as_slice())?;
-            made.warnings.push(format!("earlier backups in {} are damaged", catalog.location));
         }
         // restic reuses damaged data. So may an incremental backup, if the damage was found while it ran.
         if self.is_unverified(store, &name) || is_verified == Some(false) && self.reuse_in(catalog) == Reuse::IfIntact {
             self.read_back(store, &name)?;
         }
+
+        if let Err(error) = self.repair_from(store, catalog, &made.entry) {
+            made.warnings.push(format!("cannot repair the earlier backups: {}", ErrorText::of(&error).message));
+        }
+        if has_found_damage {
+            let remains = self.history().damaged.contains_key(&catalog.location);
+            let state = if remains { "are damaged" } else { "were damaged, and have been repaired" };
+            made.warnings.push(format!("earlier backups in {} {state}", catalog.location));
+        }
+
         let recorded = self.update_note(|note| {
             note.backups.sequence = sequence;
             note.record_backup(self.target, self.now);

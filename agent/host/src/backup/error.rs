@@ -31,13 +31,19 @@ pub enum OperationError {
     NoVolumes(PathBuf),
     #[error("another backup is being written to {}\nhint: try again later", .0.display())]
     TargetBusy(PathBuf),
-    #[error("{0} is being restored\nhint: the next backup removes it")]
+    #[error("{0} is being restored, or read by a test copy\nhint: the next backup removes it")]
     BeingRestored(String),
     #[error(
         "{} has no room for the rest of the backup\nhint: free some space there, and run the command again",
         .0.display()
     )]
     TargetFull(PathBuf),
+    #[error(
+        "{} has run out of inodes; an incremental backup needs one for each 2 MiB that it stores\nhint: delete files \
+         there, or use a file system with more inodes; `df -i` shows them",
+        .0.display()
+    )]
+    NoInodes(PathBuf),
     #[error(
         "{0} has made later backups of these volumes, and the cluster does not confirm that they are still in use here\n\
          hint: see `blixard status` and `blixard volume ls`"

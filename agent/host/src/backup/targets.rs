@@ -78,6 +78,11 @@ pub trait Store {
         false
     }
 
+    /// Repairs the data that `damaged` has in common with `source`. Returns whether anything was repaired.
+    fn repair(&self, _damaged: Backup<'_>, _source: Backup<'_>, _: &Progress) -> Result<bool, OperationError> {
+        Ok(false)
+    }
+
     /// Returns whether any backup may share data with any other. Any other store reads new data back in [`Self::write`].
     fn deduplicates(&self) -> bool;
 

@@ -84,6 +84,27 @@ impl Operation<'_> {
         }
     }
 
+    /// Repairs the damaged backups with the data of `source`. Only a verification then ends the report of their damage.
+    pub(super) fn repair_from(
+        &self,
+        store: &dyn Store,
+        catalog: &Catalog,
+        source: &Entry,
+    ) -> Result<(), OperationError> {
+        let Ok(source) = source.readable() else { return Ok(()) };
+        let names = self.history().damaged.remove(&catalog.location).unwrap_or_default();
+        let damaged: Vec<_> = names.iter().filter_map(|name| catalog.get(name)).collect();
+
+        let mut is_repaired = false;
+        for backup in damaged.iter().filter_map(|entry| entry.readable().ok()) {
+            is_repaired |= store.repair(backup, source, self.progress)?;
+        }
+        if is_repaired {
+            self.verify_entries(store, catalog, &damaged)?;
+        }
+        Ok(())
+    }
+
     /// Remembers the damage that a read of `backup` has failed with, if any.
     pub(super) fn record_damage(
         &self,

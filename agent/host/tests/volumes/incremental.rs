@@ -9,6 +9,7 @@ use std::process::Command;
 use blixard_host::backup::capture::bitmaps::PIECE_BYTES;
 use blixard_host::backup::catalog::Incremental;
 use blixard_host::backup::guest::RunState;
+use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::backup::verify::Selection;
 
@@ -110,21 +111,52 @@ fn retention_leaves_a_backup_to_the_job_that_restores_it() {
 }
 
 #[test]
-fn a_damaged_piece_is_reported_wherever_it_is_shared_and_is_not_reused() {
+fn a_damaged_piece_is_reported_wherever_it_is_shared_and_the_next_backup_repairs_it() {
     let (_dir, host) = new_host();
     let qemu = boot(&host, 3 * PIECE_BYTES);
     back_up(&host, 0);
     qemu.state().io("write -q 0 4k");
     let [second, _] = [(); 2].map(|()| back_up(&host, 0).0);
     corrupt(&host, &second);
+    // The piece has only zeros there.
+    File::options().write(true).open(first_piece(&host, &second)).unwrap().write_all_at(b"rot", 1 << 20).unwrap();
     host.operation().verify(&store(&host), Selection::Named(&second)).unwrap();
     assert_eq!(known_damage(&host), [false, true, true]);
-    let (fourth, made) = back_up(&host, 0);
-    assert_eq!(made.stored_bytes, PIECE_BYTES);
-    corrupt(&host, &fourth);
+
     back_up(&host, 0);
-    assert_eq!(known_damage(&host), [false, true, true, true, false], "a backup finds damage too");
-    assert_eq!(host.damage(&store(&host)).len(), 3);
+    assert_eq!(known_damage(&host), [false; 4]);
+    assert_eq!(host.damage(&store(&host)), [""; 0]);
+}
+
+#[test]
+fn a_backup_finds_damage_and_repairs_only_what_the_volume_still_has() {
+    let (_dir, host) = new_host();
+    host.write("data.img", "old");
+    let (first, _) = back_up(&host, 0);
+    host.write("data.img", "new");
+    let (second, _) = back_up(&host, 0);
+    corrupt(&host, &first);
+    host.operation().verify(&store(&host), Selection::Named(&first)).unwrap();
+    corrupt(&host, &second);
+
+    back_up(&host, 0);
+    assert_eq!(known_damage(&host), [true, false, false]);
+    assert_eq!(host.damage(&store(&host)).len(), 1);
+}
+
+#[test]
+fn retention_leaves_a_backup_to_the_test_copy_that_reads_it() {
+    let (_dir, host) = new_host();
+    host.write("data.img", "data");
+    let [first, _] = [(); 2].map(|()| back_up(&host, 2).0);
+    let other_job = store(&host);
+    let catalog = other_job.catalog(&host.progress).unwrap();
+    let mut disk = other_job.open_in_place(catalog.backups().next().unwrap(), "data.img").unwrap().unwrap();
+
+    host.now.set(host.now.get() + DAY_MS);
+    let made = host.back_up_to(&mut store(&host), 1).unwrap();
+    assert_eq!(host.names(&store(&host)), [first, made.entry.name]);
+    disk.read(0, &mut [0; 4]).unwrap();
 }
 
 #[test]

@@ -11,6 +11,7 @@ use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
 use blixard_host::backup::restore::Role;
+use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::files::probe::{Condition, probe};
 use blixard_host::files::space::SpaceError;
 use blixard_host::volumes::backup_history::BackupSchedule;
@@ -108,6 +109,16 @@ fn as_root_an_operation_without_room_is_refused_before_it_fills_the_disk() {
         assert!(matches!(error, OperationError::Space(SpaceError::Insufficient { .. })), "{error}");
     }
     assert_eq!((disk.free_mib(), host.leftovers()), (free, vec![]));
+}
+
+#[test]
+fn as_root_a_target_without_free_inodes_says_so() {
+    let (_dir, host) = new_host();
+    let _target = Mount::tmpfs(&host.target(), 100);
+    run(Command::new("mount").args(["-o", "remount,nr_inodes=8"]).arg(host.target()));
+    fill(&host, 14);
+    let error = host.back_up_to(&mut DirectoryStore::incremental(&host.target(), &host.instance), 0).unwrap_err();
+    assert!(matches!(error, OperationError::NoInodes(_)), "{error}");
 }
 
 #[test]

@@ -56,8 +56,14 @@ impl Job {
             )),
             _ => return Err(JobError::Unsupported),
         };
-        let is_target_damaged = overview.reports_damage_in(&store.location())
-            || self.volumes.may_inherit_damage(&self.source, &store.location());
+
+        let location = store.location();
+        let is_target_damaged = if store.deduplicates() {
+            overview.reports_damage_in(&location) || self.volumes.may_inherit_damage(&self.source, &location)
+        } else {
+            // Instances share no pieces, so the damage of another one must not make this one read its whole volumes.
+            overview.reports_damage_of(&self.source, &location)
+        };
         let operation = Operation { cluster: Some(overview.id), target: kind, is_target_damaged, ..self.operation() };
         Ok(Target { store, operation })
     }

@@ -28,7 +28,7 @@ use crate::backup::capture::Capture;
 use crate::backup::capture::bitmaps::{PIECE_BYTES, Tracking};
 use crate::backup::catalog::{Backup, BackupMetadata, Catalog, Entry, is_timestamp};
 use crate::backup::error::OperationError;
-use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::files::space::{HOST_RESERVE_BYTES, Space, ensure_free};
 use crate::files::{anonymous_file, names_in};
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
 use crate::volumes::copy::{
@@ -69,7 +69,7 @@ pub struct DirectoryStore {
     /// Present if the next backup is incremental.
     plan: Option<Plan>,
     reader: Mutex<Reader>,
-    /// Shared locks on the metadata of the backups that are being restored. No host removes those.
+    /// Shared locks on the metadata of the backups that a restore or a test copy reads. No host removes those.
     restoring: Mutex<Vec<File>>,
 }
 
@@ -366,15 +366,33 @@ impl Store for DirectoryStore {
                 .and_then(|()| durable::sync_directory(&self.own_path()));
             renamed.map(|()| metadata).map_err(OperationError::writing(self.own_path()))
         };
-        // If the removal fails, the next backup retries it.
-        self.fill(metadata, capture, progress)
-            .and_then(publish)
-            .inspect_err(|_| drop(fs::remove_dir_all(self.path(UNFINISHED))))
+        self.fill(metadata, capture, progress).and_then(publish).map_err(|error| {
+            // The kernel reports this as a lack of space, although `df` shows plenty.
+            let lacks_inodes =
+                Space::of(&self.own_path()).is_ok_and(|space| space.inodes > 0 && space.free_inodes == 0);
+            // If the removal fails, the next backup retries it.
+            _ = fs::remove_dir_all(self.path(UNFINISHED));
+            if lacks_inodes { OperationError::NoInodes(self.root.clone()) } else { error }
+        })
     }
 
     fn shares_damage(&self, backup: Backup<'_>) -> bool {
         let mut directories = backup.metadata.images.keys().map(|image| self.path(backup.name).join(image));
         backup.metadata.incremental.is_some() && directories.any(|path| self.reader().has_known_damage(&path))
+    }
+
+    fn repair(&self, damaged: Backup<'_>, source: Backup<'_>, progress: &Progress) -> Result<bool, OperationError> {
+        if damaged.metadata.incremental.is_none() || source.metadata.incremental.is_none() {
+            return Ok(false);
+        }
+
+        let mut is_repaired = false;
+        for image in damaged.metadata.images.keys().filter(|image| source.metadata.images.contains_key(*image)) {
+            let directory = self.path(damaged.name).join(image);
+            let repaired = self.reader().repair(&directory, &self.path(source.name).join(image), progress);
+            is_repaired |= repaired.map_err(OperationError::copying(image))?;
+        }
+        Ok(is_repaired)
     }
 
     fn deduplicates(&self) -> bool {
@@ -478,6 +496,9 @@ impl Store for DirectoryStore {
     }
 
     fn open_in_place(&self, backup: Backup<'_>, image: &str) -> Result<Option<Box<dyn Disk + Send>>, OperationError> {
+        if self.contents == Contents::Backups {
+            self.protect(backup.name);
+        }
         let path = self.path(backup.name).join(image);
         let unreadable = OperationError::reading(&path);
         Ok(Some(if backup.metadata.incremental.is_some() {
@@ -489,15 +510,19 @@ impl Store for DirectoryStore {
 
     fn remove(&mut self, entries: &[&Entry], _: &Progress) -> Result<(), OperationError> {
         let removing = self.path(REMOVING);
-        entries.iter().try_for_each(|Entry { name, .. }| {
+        let mut outcome = Ok(());
+        for Entry { name, .. } in entries {
+            // A test copy may run for a day, which must not hold up the removal of the others.
             if self.is_protected(name) {
-                return Err(OperationError::BeingRestored(name.clone()));
+                outcome = Err(OperationError::BeingRestored(name.clone()));
+                continue;
             }
             // After a power failure, the backup must not reappear without some of its files.
             let renamed =
                 fs::rename(self.path(name), &removing).and_then(|()| durable::sync_directory(&self.own_path()));
-            renamed.and_then(|()| fs::remove_dir_all(&removing)).map_err(OperationError::writing(self.path(name)))
-        })
+            renamed.and_then(|()| fs::remove_dir_all(&removing)).map_err(OperationError::writing(self.path(name)))?;
+        }
+        outcome
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads an image of an incremental backup, which is a directory of pieces.
 //!
-//! A piece is a file named `NUMBER-HASH` that never changes. One of only zeros is left out. The image's checksum covers
-//! the names, and so reveals a missing piece.
+//! A piece is a file named `NUMBER-HASH` whose content never changes, except to be repaired. One of only zeros is left out.
+//! The image's checksum covers the names, and so reveals a missing piece.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
@@ -9,11 +9,11 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, OFlags, fadvise};
 
 use crate::backup::capture::bitmaps::PIECE_BYTES;
 use crate::backup::catalog::BackupMetadata;
-use crate::files::names_in;
+use crate::files::{names_in, open_file};
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum, ImageHasher};
 use crate::volumes::copy::{CopyError, Disk, write_sparse};
 use crate::volumes::progress::Progress;
@@ -48,6 +48,19 @@ impl Piece {
         } else {
             Err(io::Error::other(format!("piece {} does not match its checksum", self.at / PIECE_BYTES)))
         }
+    }
+
+    /// Replaces the content of the piece in `directory` with its intact `data`, for all backups that link to the file.
+    fn overwrite(&self, directory: &Path, data: &[u8]) -> io::Result<()> {
+        // A truncation would destroy the rest of the piece if the write then failed. Zeros may be damaged too, so all
+        // bytes are written.
+        let file = open_file(&directory.join(self.name()), OFlags::WRONLY)?;
+        file.write_all_at(data, 0)?;
+        if file.metadata()?.len() > data.len() as u64 {
+            file.set_len(data.len() as u64)?;
+        }
+        file.sync_all()?;
+        self.read(directory).map(drop)
     }
 }
 
@@ -132,6 +145,23 @@ impl Reader {
         piece.read(directory).inspect_err(|_| {
             self.damaged.insert(piece);
         })
+    }
+
+    /// Repairs the damaged pieces in `directory` that are intact in `source`. Returns whether there were any.
+    pub fn repair(&mut self, directory: &Path, source: &Path, progress: &Progress) -> Result<bool, CopyError> {
+        let available = list(source).map_err(CopyError::Read)?;
+        let mut is_repaired = false;
+        for piece in list(directory).unwrap_or_default().into_values() {
+            progress.advance(0)?;
+            if available.get(&piece.at) != Some(&piece) || self.check(directory, piece).is_ok() {
+                continue;
+            }
+            // This read checks the data against the piece's name.
+            let Ok(data) = piece.read(source) else { continue };
+            piece.overwrite(directory, &data).map_err(CopyError::Write)?;
+            is_repaired = true;
+        }
+        Ok(is_repaired)
     }
 
     /// Returns whether an image has one of the damaged pieces that were found so far.
