@@ -38,7 +38,7 @@ let
 
   # A case has `vm`, the VM's options, and may have `host`, a module of its host. `refused` and `warned` are words of the only
   # message of that kind; without them there is none. `holds` is given the manifest's entry, the first replica, the guest,
-  # the host's units and its whole configuration.
+  # the host's units and its whole configuration. A case with `isX86Only` is left out on other systems.
   check =
     name:
     {
@@ -165,7 +165,10 @@ let
   checksOf =
     topic:
     let
-      results = lib.mapAttrsToList check (import ./guests/${topic}.nix { inherit lib pkgs; });
+      cases = lib.filterAttrs (_: case: pkgs.stdenv.hostPlatform.isx86_64 || !case.isX86Only or false) (
+        import ./guests/${topic}.nix { inherit lib pkgs; }
+      );
+      results = lib.mapAttrsToList (name: case: check name (removeAttrs case [ "isX86Only" ])) cases;
       part =
         number:
         conclude "guests-${topic}-${toString (number + 1)}" (

@@ -57,14 +57,18 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
       "file=b.img"
     ];
   };
-  "a list of drives without Blixard's" = warned "lacks credentials.disk" "firecracker" {
-    firecracker.extraConfig.drives = [
-      {
-        path_on_host = "store";
-        is_read_only = true;
-      }
-    ];
-  };
+  "a list of drives without Blixard's" =
+    warned "lacks credentials.disk" "firecracker" {
+      firecracker.extraConfig.drives = [
+        {
+          path_on_host = "store";
+          is_read_only = true;
+        }
+      ];
+    }
+    // {
+      isX86Only = true;
+    };
   "huge pages on any host" = warned "without huge pages" "cloud-hypervisor" { hugepageMem = true; };
   "an old cloud-hypervisor" = warned "50.1 or newer" "cloud-hypervisor" {
     cloud-hypervisor.package = pkgs.cloud-hypervisor // {

@@ -36,7 +36,7 @@ let
   };
   beside = image: options: { host.services.blixard.vms.other = (withImage image options).vm; };
 in
-{
+lib.mapAttrs (_: case: case // { isX86Only = true; }) {
   "an image with cloud-init gets addresses, and can migrate" =
     honoured { cloudInit.users = [ { name = "ada"; } ]; } { migration.live = "always"; }
       (

@@ -30,6 +30,7 @@ in
     holds = { replica, ... }: replica.socket != null && replica.devices == [ ];
   };
   "default migration options change neither the manifest nor the runner" = {
+    isX86Only = true;
     vm.config = { };
     holds = { entry, guest, ... }: !(entry ? migration) && guest.microvm.qemu.extraArgs == [ ];
   };
@@ -53,6 +54,7 @@ in
     refused = "only QEMU can migrate";
   };
   "the cluster's CPU model keeps KVM" = withModel "x86-64-v3" { } // {
+    isX86Only = true;
     holds =
       { entry, guest, ... }:
       entry.kvm
@@ -61,11 +63,13 @@ in
       && lib.hasInfix "+avx2" (toString guest.microvm.qemu.extraArgs);
   };
   "a level can be followed by flags" = withModel "x86-64-v2,host-phys-bits-limit=39" { } // {
+    isX86Only = true;
     holds =
       { guest, ... }:
       lib.hasSuffix "+ssse3,host-phys-bits-limit=39" (toString guest.microvm.qemu.extraArgs);
   };
   "a guest's own CPU model takes precedence" = withModel "EPYC" { cpu = "max"; } // {
+    isX86Only = true;
     holds = { guest, ... }: guest.microvm.qemu.extraArgs == [ ];
   };
 }

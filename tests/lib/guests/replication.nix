@@ -74,6 +74,7 @@ in
       mem = 2048;
     }
     // {
+      isX86Only = true;
       warned = "set microvm.mem = 2050";
       holds = { entry, ... }: !(entry ? volumes) && entry.hypervisor == "firecracker";
     };
@@ -84,6 +85,7 @@ in
         holds = { entry, replica, ... }: entry.volumes.replicas == 2 && replica.hypervisor == "qemu";
       };
   "one copy on purpose has no warning" = changed (byDefault { hypervisor = "firecracker"; }) {
+    isX86Only = true;
     vm.volumes.replicas = 1;
   };
   "a replicated store overlay does not prevent failover" = replicated overlay;

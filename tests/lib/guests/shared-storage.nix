@@ -91,6 +91,7 @@ in
       volumes = data.volumes ++ [ (volume "s.img" // { mountPoint = "/s"; }) ];
     }
     // {
+      isX86Only = true;
       holds =
         { replica, ... }:
         map (each: each.image) replica.volumes == [
