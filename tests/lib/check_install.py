@@ -24,6 +24,7 @@ OWN_FLAKE = """{
       system = "x86_64-linux";
       modules = [
         { networking.hostName = "alpha"; boot.loader.systemd-boot.enable = true; system.stateVersion = "26.05"; }
+        { networking.bridges.br0.interfaces = [ "eno1" ]; }
         ./hardware.nix
         blixard.nixosModules.default
         ./module.nix
@@ -152,7 +153,8 @@ def main(scratch: Path) -> None:
     use_template(clone, flakes / "getting-started-on-a-branch", query="&ref=main")
     for flake in sorted(flakes.iterdir()):
         lock(flake, clone, overrides)
-        evaluate = f"NIX_ABORT_ON_WARN=1 nix eval --raw {overrides} .#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
+        system = ".#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
+        evaluate = f"NIX_ABORT_ON_WARN=1 nix eval --raw {overrides} {system}"
         print(f"{flake.name}:", shell(evaluate, flake) if sources else "locked; evaluation requires NIX_PATH")
     if sources:
         print(shell(f"nix eval --raw {overrides} .#apps.x86_64-linux.deploy.program", flakes / "getting-started"))
