@@ -61,6 +61,8 @@ in
     systemd.services.${target} = {
       description = "Activation of ${target}.target";
       wantedBy = [ "multi-user.target" ];
+      # The target stays active, and takes its new order from the reload of a switch.
+      restartIfChanged = false;
       serviceConfig = {
         Type = "oneshot";
         RemainAfterExit = true;
