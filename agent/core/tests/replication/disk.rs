@@ -76,6 +76,16 @@ pub struct StandbyCopy {
     pub is_temporary: bool,
     /// Whether the image has been deleted or shortened.
     pub is_damaged: bool,
+    pub proof: Proof,
+}
+
+/// What a standby tells its primary about the writes that its copy has.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Proof {
+    /// The number of background syncs.
+    pub position: u32,
+    /// The connection of which the copy has all writes.
+    pub closed: Option<u32>,
 }
 
 impl StandbyCopy {

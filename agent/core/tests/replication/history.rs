@@ -103,7 +103,7 @@ impl World {
     }
 
     /// Makes the instance leave its primary, by a failover, a drain or a move.
-    fn leave_primary(&mut self) {
+    pub fn leave_primary(&mut self) {
         let primary = self.state.volumes_on(&DB).expect("the instance is running");
         let mut others = self.state.nodes().keys().copied().filter(|node| *node != primary);
         let to = others.rfind(|node| self.hosts[index_of(*node)].cpus > 0).expect("two hosts with capacity remain");

@@ -65,6 +65,7 @@ blixard_testkit::counters! {
         pub recoveries: u64,
         pub damaged: u64,
         pub hints: u64,
+        pub rollbacks: u64,
     }
 }
 
@@ -75,6 +76,9 @@ pub struct Checker {
     pub survival: Survival,
     /// Whether faults may destroy data, so that the disks need not have what the cluster records.
     pub has_damage: bool,
+    pub has_rollbacks: bool,
+    /// The attempt whose copy was rolled back, until its primary has trusted that copy again.
+    pub undetected_rollback: Option<Attempt>,
     /// `None` until a guest has started on the current volumes.
     expected: Option<Expected>,
     history: Vec<Expected>,
@@ -220,6 +224,7 @@ impl World {
         let host = &self.hosts[index_of(standby.node)];
         match (standby.copy, host.copy.filter(|copy| copy.record.attempt == standby.attempt)) {
             _ if standby.handover == Some(Handover::OlderCopy) => true,
+            _ if self.checker.undetected_rollback == Some(standby.attempt) => true,
             // The host has yet to say whether it can continue the earlier attempt.
             (CopyState::InSync, None) if standby.continues.is_some() => true,
             (CopyState::InSync | CopyState::Sealed, None) => false,

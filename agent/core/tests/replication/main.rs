@@ -3,7 +3,8 @@
 //! The state machine, the scheduler, the reconciler, the relay's orders and the rules in `Guard` and `CopyRecord` are the
 //! real code. The log, the disks, the guest, the launcher, the relays and the operator are simulated; consensus and
 //! fencing have simulations of their own. `BLIXARD_SEEDS` sets the number of histories. `BLIXARD_SEED` replays one, and
-//! prints its trace if it fails. Live [`migration`]s, [`damage`] and [`continuity`] have histories of their own.
+//! prints its trace if it fails. Live [`migration`]s, [`damage`], [`continuity`] and [`rollbacks`] have histories of
+//! their own.
 
 mod agent;
 mod continuity;
@@ -18,6 +19,7 @@ mod mutations;
 mod network;
 mod operator;
 mod primary;
+mod rollbacks;
 mod seeds;
 mod standby;
 mod world;

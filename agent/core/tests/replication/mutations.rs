@@ -67,6 +67,10 @@ pub enum Mutation {
     DropsClaimWhenContinued,
     /// During a replacement, writes wait only for the new standby.
     NeglectsPreviousStandby,
+    /// The primary continues its claim with a copy at an earlier position, as in version 0.4.0.
+    IgnoresPosition,
+    /// The primary continues its claim with a copy that may lack the unsynced writes, as in version 0.4.0.
+    TrustsUnclosedCopy,
 }
 
 impl Mutation {

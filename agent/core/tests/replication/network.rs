@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use blixard_core::replication::Denial;
 use blixard_core::types::{Attempt, NodeId};
 
+use super::disk::Proof;
+
 /// The first request on a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Hello {
@@ -25,7 +27,9 @@ pub enum Request {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Response {
-    Admitted,
+    Admitted(Proof),
+    /// All earlier writes are on disk, at this position.
+    Synced(u32),
     Denied(Denial),
     Written(u32),
     Completed,

@@ -3,7 +3,7 @@
 use blixard_core::replication::{CopyReport, CopyState, Denial, Guard, Order, PrimaryOrder};
 use blixard_core::types::{Attempt, NodeId};
 
-use super::disk::BLOCKS;
+use super::disk::{BLOCKS, Proof};
 use super::guest::{Process, RunState};
 use super::host::Part;
 use super::mutations::Mutation;
@@ -26,6 +26,10 @@ pub struct Primary {
     /// The outcome of the attempt's last pass, if the guard does not report it.
     outcome: Option<CopyReport>,
     silent_steps: u32,
+    /// The proof that the standby will have once it has closed its copy.
+    expected: Proof,
+    /// Whether the standby has confirmed writes since its last background sync.
+    has_unsynced_writes: bool,
 }
 
 /// The primary's end of a connection.
@@ -128,6 +132,8 @@ impl World {
             is_sealed: false,
             outcome: None,
             silent_steps: 0,
+            expected: Proof::default(),
+            has_unsynced_writes: false,
         }
     }
 
@@ -320,16 +326,38 @@ impl World {
         }
     }
 
+    /// Begins a resync, or continues a claim if the copy proves that it has the confirmed writes.
+    fn open_link(&mut self, feed: Feed, proof: Proof) {
+        let mutation = self.mutation;
+        let primary = self.primary(feed);
+        let is_behind = proof.position < primary.expected.position && mutation != Mutation::IgnoresPosition;
+        let may_lack_last_writes = primary.has_unsynced_writes
+            && proof.closed != primary.expected.closed
+            && mutation != Mutation::TrustsUnclosedCopy;
+        primary.expected = Proof { position: proof.position, closed: primary.link.map(|link| link.connection) };
+
+        if primary.guard.may_diverge() {
+            self.set_phase(feed, Phase::Copying(0));
+        } else if is_behind || may_lack_last_writes {
+            return self.give_up(feed);
+        } else {
+            self.set_phase(feed, Phase::Mirroring);
+            self.checker.undetected_rollback = None;
+        }
+        self.send_waiting_writes(feed);
+    }
+
     fn receive(&mut self, feed: Feed, order: &PrimaryOrder, response: Response) {
-        let is_free = self.primary(feed).guard.may_diverge();
         let is_connecting = self.primary(feed).link.is_some_and(|link| link.phase == Phase::Connecting);
         if !matches!(response, Response::Denied(_)) {
             self.primary(feed).silent_steps = 0;
         }
         match response {
-            Response::Admitted => {
-                self.set_phase(feed, if is_free { Phase::Copying(0) } else { Phase::Mirroring });
-                self.send_waiting_writes(feed);
+            Response::Admitted(proof) => self.open_link(feed, proof),
+            Response::Synced(position) => {
+                let primary = self.primary(feed);
+                primary.expected.position = position;
+                primary.has_unsynced_writes = false;
             }
             Response::Denied(Denial::Unexpected) => self.primary(feed).link = None,
             Response::Denied(Denial::Sealed) if order.is_placed && is_connecting => {
@@ -343,6 +371,7 @@ impl World {
                 self.give_up(feed);
             }
             Response::Written(number) => {
+                self.primary(feed).has_unsynced_writes = self.checker.has_rollbacks;
                 let writes = self.hosts[feed.host].guest_mut().into_iter().flat_map(|guest| &mut guest.writes);
                 writes.filter(|write| write.number == number).for_each(|write| write.confirmed_by.push(order.standby));
             }

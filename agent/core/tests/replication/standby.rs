@@ -5,11 +5,13 @@ use blixard_core::replication::{
 };
 use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
 
-use super::disk::{BLOCKS, Directory, StandbyCopy};
+use super::disk::{BLOCKS, Directory, Proof, StandbyCopy};
 use super::host::Part;
 use super::mutations::Mutation;
 use super::network::{Hello, Request, Response};
 use super::world::{World, index_of};
+
+const SYNC_INTERVAL_ROUNDS: u64 = 6;
 
 /// The standby's end of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +70,7 @@ impl World {
             self.serve_held_guest(host);
         }
         self.serve(host, standby);
+        self.sync_in_background(host);
         self.run_migrator(host);
     }
 
@@ -155,6 +158,18 @@ impl World {
         let copy = self.copy(host);
         copy.image.sync();
         copy.record.close(session.used_at);
+        copy.proof.closed = Some(session.connection);
+    }
+
+    /// Only the histories with rollbacks sync this way, because it makes the loss of unsynced writes rarer.
+    fn sync_in_background(&mut self, host: usize) {
+        let is_due = self.checker.has_rollbacks && self.round.is_multiple_of(SYNC_INTERVAL_ROUNDS);
+        let Some(session) = self.hosts[host].relay.session.filter(|_| is_due) else { return };
+        let copy = self.copy(host);
+        copy.image.sync();
+        copy.proof.position += 1;
+        let position = copy.proof.position;
+        self.network.respond(session.connection, Response::Synced(position));
     }
 
     /// Reads from each connection to this host, and forgets those that both ends have closed.
@@ -200,7 +215,7 @@ impl World {
         let response = match (request, syncs_writes) {
             (Request::Hello(hello), _) => {
                 let admitted = self.admit(host, number, from, hello, order);
-                admitted.map_or_else(Response::Denied, |()| Response::Admitted)
+                admitted.map_or_else(Response::Denied, Response::Admitted)
             }
             (_, None) => return,
             // A migration seals the copy during a session.
@@ -239,7 +254,7 @@ impl World {
         from: NodeId,
         hello: Hello,
         order: Option<&StandbyOrder>,
-    ) -> Result<(), Denial> {
+    ) -> Result<Proof, Denial> {
         let Hello { attempt, resumes, fork } = hello;
         let order = order.ok_or(Denial::Unexpected)?;
         self.copy(host).record.admit(order, from, attempt, resumes)?;
@@ -259,8 +274,10 @@ impl World {
         } else {
             copy.record.begin(attempt, boot);
         }
+        let proof = copy.proof;
+        copy.proof.closed = None;
         self.hosts[host].relay.session = Some(Session { connection, attempt, fork, syncs_writes, used_at: now });
-        Ok(())
+        Ok(proof)
     }
 
     fn write(&mut self, host: usize, block: usize, value: u32) {

@@ -339,6 +339,11 @@ impl Primary<'_> {
             replica.mark_all_dirty(self.source.as_ref());
             replica.guard.invalidate();
             replica.disconnect();
+        } else if receipt.proof.is_some() && !has_closed && unsynced.count() > 0 {
+            // A snapshot from the last seconds of the previous connection looks like a relay that was killed.
+            replica.dirty.append(&mut unsynced);
+            replica.guard.invalidate();
+            replica.disconnect();
         } else {
             self.resume_claim(index);
         }

@@ -134,6 +134,35 @@ fn a_standby_that_returns_before_its_copy_is_out_of_sync_ends_the_claim() {
 }
 
 #[test]
+fn a_standby_that_returns_without_its_last_write_before_its_copy_is_out_of_sync_gets_it_again() {
+    for mode in MODES {
+        let mut cluster = replicated(mode);
+        outlast_syncs(&mut cluster);
+        let snapshot = Snapshot::take(&cluster);
+        cluster.write(0, Change::Data(pattern(1, 4096)));
+
+        stop_standby(&mut cluster);
+        snapshot.restore();
+        cluster.hosts[cluster.record.standby.unwrap()].start_relay();
+        cluster.wait_for_resync();
+        assert_eq!(cluster.copy(), cluster.volumes(), "{mode:?}");
+    }
+}
+
+#[test]
+fn a_damaged_position_costs_a_comparison_and_no_data() {
+    let mut cluster = replicated(CopyMode::Replica);
+    outlast_syncs(&mut cluster);
+    stop_standby(&mut cluster);
+    fs::write(cluster.standby().copy("../position"), "cut").unwrap();
+    boot_standby(&mut cluster);
+    cluster.wait_for_resync();
+    cluster.write(0, Change::Data(pattern(1, 4096)));
+    outlast_syncs(&mut cluster);
+    cluster.assert_equal();
+}
+
+#[test]
 fn a_rollback_under_a_running_relay_ends_the_claim() {
     let mut cluster = replicated(CopyMode::Replica);
     let snapshot = Snapshot::take(&cluster);
