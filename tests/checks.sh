@@ -6,7 +6,7 @@ install_programs() (
   need nix-instantiate=nix-bin ssh-keygen=openssh-client openssl=openssl git=git curl=curl bwrap=bubblewrap
   # For the tests of volumes.
   need qemu-img=qemu-utils mke2fs=e2fsprogs xz=xz-utils zstd=zstd bzip2=bzip2 lz4=lz4 strace=strace \
-    mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs
+    mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs mkfs.exfat=exfatprogs mount.exfat-fuse=exfat-fuse
   # For the tests of the apps.
   need cpio=cpio
 )

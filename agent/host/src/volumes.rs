@@ -54,6 +54,8 @@ const IMAGE_EXTENSIONS: &[&str] =
 const MIN_IMAGE_BYTES: u64 = 1 << 20;
 /// The unit of `st_blocks` on every file system.
 pub(crate) const BLOCK: u64 = 512;
+/// The number of files in an instance's directory up to which periodic checks look at each.
+const MAX_POLLED_FILES: usize = 1000;
 
 /// An error while preparing or listing volumes.
 #[derive(Debug, thiserror::Error)]
@@ -257,10 +259,37 @@ impl VolumeDir {
         Ok(found)
     }
 
-    /// Returns the bytes allocated to an instance's files, excluding holes, or `None` if they cannot be read.
+    /// Returns the bytes allocated to an instance's files, excluding holes, or `None` if they cannot be read. Of more than
+    /// `MAX_POLLED_FILES`, only the images count.
     pub fn disk_usage(&self, instance: &InstanceId) -> Option<u64> {
-        let files = fs::read_dir(self.path(&instance.to_string())).ok()?;
-        files.map(|file| Some(file.ok()?.metadata().ok()?.blocks() * BLOCK)).sum()
+        let name = instance.to_string();
+        let directory = self.path(&name);
+        let allocated = |path: PathBuf| Some(fs::symlink_metadata(path).ok()?.blocks() * BLOCK);
+        match self.images_if_crowded(&name) {
+            Some(images) => images.iter().map(|image| allocated(directory.join(image))).sum(),
+            None => fs::read_dir(&directory).ok()?.map(|file| allocated(file.ok()?.path())).sum(),
+        }
+    }
+
+    /// Like [`Self::images`], for checks that run every few seconds. A directory with more than `MAX_POLLED_FILES` is
+    /// not searched again: its note has the images that the last [`Self::find`] saw.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn poll_images(&self, name: &str) -> Result<Option<BTreeSet<String>>, VolumesError> {
+        match self.images_if_crowded(name) {
+            Some(images) => Ok(Some(images)),
+            None => self.images(name),
+        }
+    }
+
+    fn images_if_crowded(&self, name: &str) -> Option<BTreeSet<String>> {
+        let directory = self.path(name);
+        let is_crowded = fs::read_dir(&directory).ok()?.nth(MAX_POLLED_FILES).is_some();
+        is_crowded.then(|| {
+            let noted = self.read_note(name).unwrap_or_default().images;
+            noted.into_iter().filter(|image| directory.join(image).exists()).collect()
+        })
     }
 
     /// Returns the images in a directory, or `None` if permission is denied.
@@ -310,10 +339,13 @@ impl VolumeDir {
                 let entry = entry?;
                 let Ok(name) = entry.file_name().into_string() else { continue };
                 // A symlink may point to another disk, but the credentials link resolves to a file of this process.
-                if Self::is_runtime_disk(&name) || fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc")) {
+                let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
+                let is_credentials = is_link && fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc"));
+                if Self::is_runtime_disk(&name) || is_credentials {
                     continue;
                 }
-                if fs::metadata(entry.path()).is_ok_and(|file| file.is_file() && counts(&name, &file)) {
+                let file = if is_link { fs::metadata(entry.path()) } else { entry.metadata() };
+                if file.is_ok_and(|file| file.is_file() && counts(&name, &file)) {
                     images.insert(name);
                 }
             }
@@ -393,6 +425,25 @@ mod tests {
             let path = self.dir.path().join("vms").join(path);
             if path.is_dir() { fs::remove_dir_all(path).unwrap() } else { fs::remove_file(path).unwrap() }
         }
+    }
+
+    #[test]
+    fn periodic_checks_of_a_crowded_directory_look_only_at_the_images_of_the_last_scan() {
+        let root = tempfile::tempdir().unwrap();
+        let volumes = VolumeDir::new(root.path());
+        let directory = volumes.path("web-0");
+        fs::create_dir_all(&directory).unwrap();
+        let write = |name: &str| fs::write(directory.join(name), [1; 4096]).unwrap();
+        (0..MAX_POLLED_FILES).for_each(|number| write(&number.to_string()));
+        write("first.img");
+        volumes.find(&BackupSchedule::default(), Timestamp(1)).unwrap();
+
+        write("second.img");
+        assert_eq!(volumes.poll_images("web-0").unwrap().unwrap().len(), 1);
+        assert!(volumes.disk_usage(&"web-0".parse().unwrap()).unwrap() < 1 << 20);
+        assert_eq!(volumes.images("web-0").unwrap().unwrap().len(), 2, "a backup finds both");
+        volumes.find(&BackupSchedule::default(), Timestamp(2)).unwrap();
+        assert_eq!(volumes.poll_images("web-0").unwrap().unwrap().len(), 2);
     }
 
     #[test]

@@ -139,7 +139,7 @@ fn mounted_locations(root: &Path, needs: BTreeSet<Need>) -> impl Iterator<Item =
 fn linked_images(volumes: &VolumeDir) -> Vec<Location> {
     let mut targets = Vec::new();
     for entry in std::fs::read_dir(volumes.root()).into_iter().flatten().flatten() {
-        let images = volumes.images(&entry.file_name().to_string_lossy()).ok().flatten().unwrap_or_default();
+        let images = volumes.poll_images(&entry.file_name().to_string_lossy()).ok().flatten().unwrap_or_default();
         let links = images.iter().filter_map(|image| entry.path().join(image).read_link().ok());
         targets.extend(links.map(|link| Location { content: Content::LinkedImage, path: entry.path().join(link) }));
     }

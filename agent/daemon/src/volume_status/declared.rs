@@ -24,7 +24,7 @@ pub fn problems(context: &Context) -> impl Iterator<Item = Problem> {
 fn of_instance(volumes: &VolumeDir, host: &str, instance: &StartedInstance) -> Vec<Problem> {
     let name = instance.id.to_string();
     let directory = volumes.path(&name);
-    let Ok(Some(images)) = volumes.images(&name) else { return Vec::new() };
+    let Ok(Some(images)) = volumes.poll_images(&name) else { return Vec::new() };
     // The restart that grows a shortened image would give up its standby's intact copy.
     if volumes.read_note(&name).is_some_and(|note| note.watch.is_damaged()) {
         return Vec::new();

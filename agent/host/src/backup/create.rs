@@ -6,11 +6,10 @@ use std::time::Duration;
 use blixard_sys::ErrorText;
 
 use super::capture::Purpose;
-use super::catalog::{Backup, BackupMetadata, Catalog};
+use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
 use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::targets::{Reuse, Store};
-use crate::volumes::backup_history::LatestBackup;
 use crate::volumes::mounts::MountCheck;
 use crate::volumes::note::Note;
 
@@ -64,16 +63,45 @@ impl Operation<'_> {
         let warning = store.build_on(base, self.reuse_in(catalog));
         let mut made = self.copy_to(store, &name, Purpose::Backup, describe)?;
         made.warnings.extend(warning);
-        let is_verified = made.entry.metadata.as_ref().ok().and_then(|new| Some(new.incremental.as_ref()?.verified));
+
+        self.check_shared_data(store, catalog, base, &mut made)?;
+
+        let recorded = self.record_made(store, catalog, &made.entry);
+        let remembered = store.local_path().map(|path| self.volumes.remember_mount(path)).transpose();
+        if let Some(error) = recorded.err().or(remembered.err().map(Into::into)) {
+            made.warnings.push(format!("the backup was not recorded on its host: {}", ErrorText::of(&error)));
+        }
+
+        made.warnings.extend(self.vanished_warning(&note, catalog));
+        if store.local_path().is_some_and(|path| self.volumes.shares_file_system(self.instance, path)) {
+            made.warnings.push(
+                "the backup is on the same file system or pool as the volumes, and would be lost with them".to_owned(),
+            );
+        }
+        Ok(made)
+    }
+
+    /// Records the damage that a new backup has found in its `base`, makes sure that it has inherited none, and repairs
+    /// the earlier backups.
+    fn check_shared_data(
+        &self,
+        store: &mut dyn Store,
+        catalog: &Catalog,
+        base: Option<Backup<'_>>,
+        made: &mut Made,
+    ) -> Result<(), OperationError> {
         let incomplete =
             base.and_then(|base| Some((catalog.get(base.name)?.clone(), Some(store.evident_damage(base)?))));
         let has_found_damage = incomplete.is_some() || base.is_some_and(|base| store.shares_damage(base));
         if has_found_damage {
             self.record(store, catalog, incomplete.as_slice())?;
         }
+
         // restic reuses damaged data. So may an incremental backup, if the damage was found while it ran.
-        if self.is_unverified(store, &name) || is_verified == Some(false) && self.reuse_in(catalog) == Reuse::IfIntact {
-            self.read_back(store, &name)?;
+        let name = &made.entry.name;
+        let has_unread_pieces = is_verified(&made.entry) == Some(false);
+        if self.is_unverified(store, name) || has_unread_pieces && self.reuse_in(catalog) == Reuse::IfIntact {
+            self.read_back(store, name)?;
         }
 
         if let Err(error) = self.repair_from(store, catalog, &made.entry) {
@@ -84,42 +112,46 @@ impl Operation<'_> {
             let state = if remains { "are damaged" } else { "were damaged, and have been repaired" };
             made.warnings.push(format!("earlier backups in {} {state}", catalog.location));
         }
+        Ok(())
+    }
 
-        let recorded = self.update_note(|note| {
-            note.backups.sequence = sequence;
+    /// Records a new backup in the note. `catalog` is from before it.
+    fn record_made(&self, store: &dyn Store, catalog: &Catalog, made: &Entry) -> Result<Note, OperationError> {
+        let Entry { name, sequence, .. } = made;
+        self.update_note(|note| {
             note.record_backup(self.target, self.now);
-            if is_verified == Some(true) {
-                note.backups.verified.insert(catalog.location.clone(), name.clone());
+            let history = &mut note.backups;
+            history.sequence = *sequence;
+            if is_verified(made) == Some(true) {
+                history.verified.insert(catalog.location.clone(), name.clone());
             }
-            note.backups.made_in.extend(self.target.map(|kind| (kind, self.scope_of(store))));
-            // A target that loses every new backup must not look healthy after each.
-            let vanished = self.target.and_then(|kind| note.backups.latest.remove(&kind)?.vanished);
-            let latest = LatestBackup { name: name.clone(), sequence, vanished };
-            note.backups.latest.extend(self.target.map(|kind| (kind, latest)));
-            note.backups.retain(&catalog.location, |known| *known == name || catalog.get(known).is_some());
+
+            if let Some(kind) = self.target {
+                history.made_in.insert(kind, self.scope_of(store));
+                // A target that loses every new backup must not look healthy after each, so the rest is kept.
+                let latest = history.latest.entry(kind).or_default();
+                latest.name.clone_from(name);
+                latest.sequence = *sequence;
+            }
+
+            history.retain(&catalog.location, |known| known == name || catalog.get(known).is_some());
             if store.deduplicates() {
-                note.backups.forget_other_repositories(&catalog.location);
+                history.forget_other_repositories(&catalog.location);
             }
             if !self.is_target_damaged {
                 let own = catalog.entries().iter().filter(|entry| !self.is_foreign(entry));
-                note.backups.end_suspicion(&catalog.location, own.map(|entry| &entry.name));
+                history.end_suspicion(&catalog.location, own.map(|entry| &entry.name));
             }
-        });
-        let remembered = store.local_path().map(|path| self.volumes.remember_mount(path)).transpose();
-        if let Some(error) = recorded.err().or(remembered.err().map(Into::into)) {
-            made.warnings.push(format!("the backup was not recorded on its host: {}", ErrorText::of(&error)));
+        })
+    }
+
+    fn vanished_warning(&self, note: &Note, catalog: &Catalog) -> Option<String> {
+        let kind = self.target?;
+        if note.backups.vanished.contains(&kind) {
+            return Some(format!("the earlier backups have vanished from {}", catalog.location));
         }
-        if self.target.is_some_and(|kind| note.backups.vanished.contains(&kind)) {
-            made.warnings.push(format!("the earlier backups have vanished from {}", catalog.location));
-        } else if let Some(previous) = self.target.and_then(|kind| note.backups.vanished_latest(kind)) {
-            made.warnings.push(format!("the previous backup, {previous}, has vanished from {}", catalog.location));
-        }
-        if store.local_path().is_some_and(|path| self.volumes.shares_file_system(self.instance, path)) {
-            made.warnings.push(
-                "the backup is on the same file system or pool as the volumes, and would be lost with them".to_owned(),
-            );
-        }
-        Ok(made)
+        let previous = note.backups.vanished_latest(kind)?;
+        Some(format!("the previous backup, {previous}, has vanished from {}", catalog.location))
     }
 
     fn reuse_in(&self, catalog: &Catalog) -> Reuse {
@@ -138,4 +170,9 @@ impl Operation<'_> {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns whether all data of an incremental backup was read back when it was made, or `None` for another kind.
+fn is_verified(entry: &Entry) -> Option<bool> {
+    Some(entry.metadata.as_ref().ok()?.incremental.as_ref()?.verified)
 }

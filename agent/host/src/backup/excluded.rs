@@ -33,7 +33,7 @@ impl Operation<'_> {
         .map(drop)
     }
 
-    /// Returns a warning for each excluded volume that a restore of `backup` does not keep.
+    /// Returns a warning for each excluded volume that a restore of `backup` treats otherwise than a user may expect.
     pub fn exclusion_warnings(&self, backup: Backup<'_>, role: Role) -> Vec<String> {
         let directory = self.volumes.path(&self.instance.to_string());
         let mut warnings = Vec::new();
@@ -42,6 +42,7 @@ impl Operation<'_> {
             let effect = match (backup.metadata.images.contains_key(image), has_data) {
                 (true, true) => "but this backup has it, and replaces it",
                 (false, false) => "so the VM starts without its data",
+                (false, true) if role == Role::Replacement => "so the replaced VM keeps its own data in it",
                 _ => continue,
             };
             warnings.push(format!("{image:?} is excluded from backups, {effect}"));

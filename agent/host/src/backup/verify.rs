@@ -158,9 +158,12 @@ impl Operation<'_> {
             if let Some(latest) = history.latest.get_mut(&kind)
                 && before.latest.get(&kind) == Some(latest)
             {
-                // After a failover, the note may name a backup that retention has since replaced.
-                let is_present = own.iter().any(|entry| entry.name == latest.name || entry.sequence > latest.sequence);
-                latest.vanished = (is_same_target && !is_present).then(|| latest.name.clone());
+                if is_same_target {
+                    let listed: Vec<_> = own.iter().map(|entry| (&entry.name, entry.sequence)).collect();
+                    latest.record_listing(&listed);
+                } else {
+                    latest.vanished = None;
+                }
             }
         })
     }

@@ -17,6 +17,8 @@ const PRUNE_FAILURE: &str = ".prune-failure.json";
 const DAMAGED_REPOSITORY: &str = ".damaged-repository.json";
 /// A recorded time further ahead than this was taken from a wrong clock, and proves no recent backup.
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(3600);
+/// The largest number of disks in a rotation that is recognised.
+const MAX_ABSENT_BACKUPS: usize = 16;
 /// A deadline that has passed on every clock.
 const OVERDUE: Timestamp = Timestamp(1);
 
@@ -90,12 +92,43 @@ pub struct BootTest {
 }
 
 /// The last backup that was made in a configured target.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LatestBackup {
     pub name: String,
     pub sequence: u64,
     /// The backup that was the latest at the last listing, if the target had neither that backup nor a later one.
     pub vanished: Option<String>,
+    /// The backups that were the latest when a listing lacked them, and that no listing has had since. Oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent: Vec<String>,
+}
+
+impl LatestBackup {
+    /// Records a listing of the target, which has the backups `listed` with their sequence numbers.
+    ///
+    /// A target that lacks the latest backup, but has one that was absent before, is another disk of a rotation.
+    pub(crate) fn record_listing(&mut self, listed: &[(&String, u64)]) {
+        let known = self.absent.len();
+        self.absent.retain(|absent| listed.iter().all(|(name, _)| *name != absent));
+        let is_rotated = self.absent.len() < known;
+
+        // After a failover, the note may name a backup that retention has since replaced.
+        if listed.iter().any(|(name, sequence)| **name == self.name || *sequence > self.sequence) {
+            self.vanished = None;
+            return;
+        }
+
+        let is_new_absence = !self.absent.contains(&self.name);
+        if is_new_absence {
+            self.absent.drain(..self.absent.len().saturating_sub(MAX_ABSENT_BACKUPS - 1));
+            self.absent.push(self.name.clone());
+        }
+        if is_rotated {
+            self.vanished = None;
+        } else if is_new_absence {
+            self.vanished = Some(self.name.clone());
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -323,6 +356,35 @@ mod tests {
         };
         assert!(has_failed_after(5, Some("it exited")) && has_failed_after(4, None));
         assert!(!has_failed_after(5, None));
+    }
+
+    /// Backs up to each of `disks` in turn, and returns whether each listing has raised the alarm. `None` is the disk
+    /// of a target that loses every new backup.
+    fn alarms(disks: &[Option<usize>]) -> Vec<bool> {
+        let mut contents = BTreeMap::<_, Vec<(String, u64)>>::from([(Some(0), vec![("0".to_owned(), 0)])]);
+        let mut latest = LatestBackup { name: "0".to_owned(), sequence: 0, vanished: None, absent: Vec::new() };
+        let mut alarms = Vec::new();
+        for (sequence, disk) in (1..).zip(disks) {
+            let backups = contents.entry(disk.or(Some(0))).or_default();
+            let listed: Vec<_> = backups.iter().map(|(name, sequence)| (name, *sequence)).collect();
+            // A verification lists the target once more.
+            (0..2).for_each(|_| latest.record_listing(&listed));
+            alarms.push(latest.vanished.is_some());
+            latest = LatestBackup { name: sequence.to_string(), sequence, ..latest };
+            backups.extend(disk.map(|_| (latest.name.clone(), sequence)));
+        }
+        alarms
+    }
+
+    #[test]
+    fn disks_that_take_turns_raise_no_alarm_once_each_has_been_used() {
+        assert_eq!(alarms(&[1, 0, 1, 0, 1].map(Some)), [true, false, false, false, false]);
+        assert_eq!(alarms(&[1, 2, 0, 0, 1, 1, 2].map(Some)), [true, true, false, false, false, false, false]);
+    }
+
+    #[test]
+    fn a_target_that_loses_every_new_backup_keeps_the_alarm_raised() {
+        assert_eq!(alarms(&[Some(1), Some(0), None, None, None]), [true, false, false, true, true]);
     }
 
     #[test]

@@ -41,8 +41,9 @@ fn the_last_backup_of_an_excluded_volume_stays_and_a_restore_names_what_it_does_
     let operation = host.operation();
     let warning =
         |name: &str, role| operation.exclusion_warnings(operation.choose(&catalog, Some(name)).unwrap(), role).concat();
+    assert_eq!(warning(&partial, Role::Own), "");
+    assert!(warning(&partial, Role::Replacement).contains("keeps its own data"));
     for role in [Role::Own, Role::Replacement] {
-        assert_eq!(warning(&partial, role), "");
         assert!(warning(&full, role).contains("replaces it"));
     }
     for role in [Role::Moved, Role::Copy] {

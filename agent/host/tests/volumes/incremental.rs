@@ -14,7 +14,7 @@ use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::backup::verify::Selection;
 
 use crate::faults::{Fault, child_root, run_child};
-use crate::host::{DAY_MS, Host, new_host, text_of};
+use crate::host::{DAY_MS, Host, new_host};
 use crate::qemu::{Qemu, SOCKET};
 
 fn store(host: &Host) -> DirectoryStore {
@@ -63,8 +63,7 @@ fn known_damage(host: &Host) -> Vec<bool> {
 fn has_data(host: &Host, backup: &str, expected: &[u8]) -> bool {
     let output = host.root.join("assembled");
     File::create(&output).unwrap().set_len(expected.len() as u64).unwrap();
-    let script =
-        r#"for piece in $(ls); do dd if="$piece" of="$0" bs=2M seek="${piece%-*}" conv=notrunc status=none; done"#;
+    let script = r#"for piece in $(ls); do dd if="$piece" of="$0" bs=2M seek="$(expr "${piece%-*}" + 0)" conv=notrunc status=none; done"#;
     let status = Command::new("sh").args(["-ec", script]).arg(&output).current_dir(image(host, backup)).status();
     status.unwrap().success() && fs::read(output).unwrap() == expected
 }
@@ -195,7 +194,31 @@ fn a_target_without_hard_links_gets_a_full_copy_and_a_warning() {
     host.write("data.img", "data");
     let outcome = run_child(&host.root, "linkat", Some((Fault::NoSpace, 1)), None);
     assert!(outcome.succeeded, "{}", outcome.trace);
-    assert_eq!(text_of(&image(&host, &host.names(&store(&host))[0])), "data");
+    assert!(has_data(&host, &host.names(&store(&host))[0], &fs::read(host.path("data.img")).unwrap()));
+}
+
+#[test]
+fn a_repair_that_is_killed_or_lacks_space_is_completed_by_the_next_backup() {
+    if let Some(root) = child_root() {
+        let host = Host::new(&root);
+        let made = host.back_up_to(&mut store(&host), 0).unwrap();
+        assert!(made.warnings.iter().any(|warning| warning.contains("cannot repair")), "{made:?}");
+        return;
+    }
+    for fault in [Fault::Kill, Fault::NoSpace] {
+        let (_dir, host) = new_host();
+        host.write("data.img", "data");
+        let (first, _) = back_up(&host, 0);
+        corrupt(&host, &first);
+
+        let outcome = run_child(&host.root, "pwrite64", Some((fault, 1)), Some(&first_piece(&host, &first)));
+        assert_eq!(outcome.succeeded, fault == Fault::NoSpace, "{}", outcome.trace);
+        assert_eq!(known_damage(&host).iter().filter(|is_damaged| **is_damaged).count(), 1, "{fault:?}");
+
+        back_up(&host, 0);
+        assert_eq!(known_damage(&host), [false; 3], "{fault:?}");
+        assert!(has_data(&host, &first, &fs::read(host.path("data.img")).unwrap()));
+    }
 }
 
 #[test]

@@ -56,6 +56,18 @@ impl Mount {
         panic!("cannot mount {kind}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
+    /// Mounts a new exFAT file system through FUSE, because many kernels lack the driver.
+    fn exfat(disk: &Path, mib: u64, path: &Path) -> Result<Self, &'static str> {
+        if !fs::exists("/dev/fuse").unwrap() || !fs::exists("/dev/loop-control").unwrap() {
+            return Err("there is no FUSE or no loop device");
+        }
+        File::create(disk).unwrap().set_len(mib << 20).unwrap();
+        run(Command::new("mkfs.exfat").arg(disk));
+        fs::create_dir_all(path).unwrap();
+        run(Command::new("mount").args(["-t", "exfat-fuse", "-o", "loop"]).arg(disk).arg(path));
+        Ok(Self(path.to_owned()))
+    }
+
     fn free_mib(&self) -> u64 {
         let stat = rustix::fs::statvfs(&self.0).unwrap();
         (stat.f_bavail * stat.f_frsize) >> 20
@@ -119,6 +131,30 @@ fn as_root_a_target_without_free_inodes_says_so() {
     fill(&host, 14);
     let error = host.back_up_to(&mut DirectoryStore::incremental(&host.target(), &host.instance), 0).unwrap_err();
     assert!(matches!(error, OperationError::NoInodes(_)), "{error}");
+}
+
+#[test]
+fn as_root_a_target_without_holes_needs_only_the_size_of_the_data() {
+    for open in [DirectoryStore::backups, DirectoryStore::incremental] {
+        let (dir, host) = new_host();
+        let target = match Mount::exfat(&dir.path().join("exfat"), 1000, &host.target()) {
+            Ok(target) => target,
+            Err(why) => return report_skipped("backups to exFAT", why),
+        };
+        fill(&host, 4);
+        File::options().write(true).open(host.path("data.img")).unwrap().set_len(50 << 30).unwrap();
+        let free_mib = target.free_mib();
+
+        for _ in 0..2 {
+            host.back_up_to(&mut open(&host.target(), &host.instance), 0).unwrap();
+        }
+        assert!(free_mib - target.free_mib() < 20, "{free_mib} MiB were free, now {}", target.free_mib());
+        host.write("data.img", "later");
+        host.restore(None).unwrap();
+        let mut start = [0; 4];
+        File::open(host.path("data.img")).unwrap().read_exact_at(&mut start, 0).unwrap();
+        assert_eq!(&start, b"data");
+    }
 }
 
 #[test]

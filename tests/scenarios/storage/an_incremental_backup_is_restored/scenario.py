@@ -28,7 +28,7 @@ with subtest("the next backup links the unchanged pieces without reading them, a
     directory = f"/srv/backup/shop-0/{second}"
     assert alpha.succeed(f"find {directory} -type f -links 2")
     assert not json.loads(alpha.succeed(f"cat {directory}/backup.json"))["incremental"]["verified"]
-    assemble = 'for piece in *; do dd if="$piece" of=/run/data.img bs=2M seek="${piece%-*}" conv=notrunc; done'
+    assemble = 'for piece in *; do dd if="$piece" of=/run/data.img bs=2M seek="$(expr "${piece%-*}" + 0)" conv=notrunc; done'
     alpha.succeed(f"truncate --reference {IMAGE} /run/data.img", f"cd {directory}/data.img; {assemble}")
     alpha.succeed(f"cmp /run/data.img {IMAGE}")
     alpha.succeed("blixard ssh shop 'mount -o remount,rw /data'", timeout=MAX_WAIT)

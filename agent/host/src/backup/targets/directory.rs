@@ -66,7 +66,7 @@ pub struct DirectoryStore {
     lock: Option<File>,
     /// Whether new backups should be incremental. Either kind is always readable.
     is_incremental: bool,
-    /// Present if the next backup is incremental.
+    /// Present if the next backup consists of pieces.
     plan: Option<Plan>,
     reader: Mutex<Reader>,
     /// Shared locks on the metadata of the backups that a restore or a test copy reads. No host removes those.
@@ -187,13 +187,22 @@ impl DirectoryStore {
         metadata.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
-    /// Checks that the file system has hard links.
-    fn try_link(&self) -> io::Result<()> {
+    /// Runs `test` on an empty file in the target, to find out what its file system supports.
+    fn probe<T>(&self, test: impl FnOnce(&Path, &File) -> io::Result<T>) -> io::Result<T> {
         let directory = self.path(UNFINISHED);
-        let file = directory.join("file");
+        let path = directory.join("probe");
         fs::create_dir(&directory)?;
-        let linked = fs::write(&file, "").and_then(|()| fs::hard_link(&file, directory.join("link")));
-        fs::remove_dir_all(&directory).and(linked)
+        let result = File::create(&path).and_then(|file| test(&path, &file));
+        fs::remove_dir_all(&directory).and(result)
+    }
+
+    /// Returns whether the file system allocates the unwritten parts of a file, as exFAT does.
+    fn fills_holes(&self) -> bool {
+        let allocated = self.probe(|_, file| {
+            file.set_len(PIECE_BYTES)?;
+            Ok(FileDisk::whole(file)?.allocated_bytes())
+        });
+        allocated.is_ok_and(|bytes| bytes >= PIECE_BYTES)
     }
 
     /// Creates a file in `unfinished/`.
@@ -322,19 +331,29 @@ impl Store for DirectoryStore {
     }
 
     fn build_on(&mut self, base: Option<Backup<'_>>, reuse: Reuse) -> Option<String> {
-        self.plan = None;
-        if !self.is_incremental {
+        // One file per image would take the image's whole size there. Pieces of only zeros are left out.
+        let has_pieces = self.is_incremental || self.fills_holes();
+        if !has_pieces {
+            self.plan = None;
             return None;
         }
-        if let Err(error) = self.try_link() {
-            return Some(format!("the backup is a full copy, because hard links fail in {}: {error}", self.location()));
+
+        let mut base = base.filter(|_| self.is_incremental);
+        let mut warning = None;
+        if self.is_incremental
+            && let Err(error) = self.probe(|path, _| fs::hard_link(path, path.with_extension("link")))
+        {
+            base = None;
+            warning =
+                Some(format!("the backup is a full copy, because hard links fail in {}: {error}", self.location()));
         }
+
         let bitmap = base.and_then(|base| base.metadata.incremental.as_ref()).map(|made| made.bitmap.clone());
         self.plan = Some(Plan {
             base: base.map(|base| Base { path: self.path(base.name), metadata: base.metadata.clone() }),
             tracking: Tracking { base: bitmap.filter(|_| reuse == Reuse::IfUnchanged), next: random_hex(16) },
         });
-        None
+        warning
     }
 
     fn tracking(&self) -> Option<&Tracking> {
