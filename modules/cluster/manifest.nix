@@ -169,7 +169,8 @@ in
           Which hosts must declare a new manifest before the cluster applies it. With null or "first-host", it is
           applied when the first host is switched. With "most-hosts", it stays pending until more than half of all hosts
           declare it, or until you run {command}`blixard manifest accept`, so a misconfiguration on one host has no
-          effect.
+          effect. The same then holds for switching back to an earlier manifest, which otherwise waits for most hosts only
+          if it changes or removes a VM with data.
         '';
       };
       updatePolicy = mkOption {

@@ -3,3 +3,4 @@
 pub mod forecast;
 pub mod plan;
 pub mod reach;
+pub mod rollback;

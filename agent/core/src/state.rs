@@ -73,7 +73,7 @@ pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::fencing::FencingRecord;
 pub use workload::health::Health;
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
-pub use workload::manifests::{ManifestRecord, PendingManifest, StoredManifest};
+pub use workload::manifests::{MAX_LISTED_MANIFESTS, ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::runners::StartBlocker;

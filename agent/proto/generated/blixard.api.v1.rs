@@ -269,7 +269,7 @@ pub struct Node {
     /// The node epoch: how often the node has armed its fence.
     #[prost(uint64, tag = "12")]
     pub epoch: u64,
-    /// Whether the node is a server whose state differs from the majority's, or that does not respond to the leader.
+    /// Whether the node is a server whose state differs from the majority's, or that does not follow the leader.
     #[prost(bool, tag = "13")]
     pub out_of_sync: bool,
     /// All private networks. The node has no address in one that it has not set up.
@@ -651,10 +651,30 @@ pub struct ApplyReply {
     #[prost(uint64, tag = "3")]
     pub index: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListManifestsRequest {
     #[prost(enumeration = "Freshness", tag = "1")]
     pub freshness: i32,
+    /// Asks whether switching a host to a manifest may roll the cluster back.
+    #[prost(message, optional, tag = "2")]
+    pub rollback: ::core::option::Option<RollbackQuery>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollbackQuery {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The hash of the manifest that the host declares.
+    #[prost(string, tag = "2")]
+    pub hash: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollbackPlan {
+    /// Whether the manifest was current before, and has since been replaced.
+    #[prost(bool, tag = "1")]
+    pub is_earlier: bool,
+    /// Why it stays pending even if the host declared the current manifest until now. Absent if it does not.
+    #[prost(string, optional, tag = "2")]
+    pub wait_reason: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListManifestsReply {
@@ -663,6 +683,9 @@ pub struct ListManifestsReply {
     pub heads: ::prost::alloc::vec::Vec<Head>,
     #[prost(message, repeated, tag = "2")]
     pub held: ::prost::alloc::vec::Vec<Held>,
+    /// The response to a RollbackQuery. Absent from servers before version 0.5.0.
+    #[prost(message, optional, tag = "3")]
+    pub rollback: ::core::option::Option<RollbackPlan>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Head {

@@ -24,8 +24,8 @@ pub enum ManifestCommand {
     ///
     /// The most recently applied manifest is the current manifest. An earlier manifest, as from a host that has booted
     /// an old generation, is pending until an operator accepts it. Switching a host back from the current manifest needs
-    /// no acceptance. With `cluster.adopt = "most-hosts"`, a new manifest is pending until more than half of the hosts
-    /// declare it.
+    /// no acceptance, but waits for more than half of the hosts if it changes or removes a VM with data. With
+    /// `cluster.adopt = "most-hosts"`, every manifest waits for them.
     #[command(after_long_help = "\
 Examples:
   blixard manifest ls
@@ -68,7 +68,7 @@ pub async fn run(command: ManifestCommand) -> CliResult {
     match command {
         ManifestCommand::Ls { options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let request = proto::ListManifestsRequest { freshness: options.freshness().into() };
+            let request = proto::ListManifestsRequest { freshness: options.freshness().into(), rollback: None };
             let reply = client.list_manifests(request).await.map_err(CliError::Rpc)?.into_inner();
             print(&if options.output.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
         }
@@ -154,7 +154,7 @@ async fn print_applied(client: &mut Client, output: OutputFormat, reply: &proto:
 
 /// Prints the changes that the history records for the manifest that was just applied.
 async fn print_changes(client: &mut Client, hash: &str) {
-    let request = proto::ListManifestsRequest { freshness: proto::Freshness::Linearizable.into() };
+    let request = proto::ListManifestsRequest { freshness: proto::Freshness::Linearizable.into(), rollback: None };
     // The manifest is current, so the command has succeeded even if this read fails.
     let changes = match client.list_manifests(request).await {
         Ok(reply) => reply.into_inner().heads.into_iter().rfind(|head| head.hash == hash).map(|head| head.diff),

@@ -36,17 +36,32 @@ async fn pending_warning(args: &ActivationArgs) -> Option<String> {
     let manifest = config.manifest.as_ref()?;
     let hash = read_manifest(&manifest.path).ok()?.1.hash().to_string();
     let mut client = connect(&config.node.run_dir.join("api.sock")).await.ok()?;
-    let heads = client.list_manifests(proto::ListManifestsRequest::default()).await.ok()?.into_inner().heads;
-    let head = heads.last().filter(|head| head.hash != hash)?;
-    let was_head = heads.iter().any(|head| head.hash == hash);
-    let last_offered = std::fs::read_to_string(config.last_offer()).unwrap_or_default();
+    let query = proto::RollbackQuery { host: config.name().to_string(), hash: hash.clone() };
+    let request = proto::ListManifestsRequest { rollback: Some(query), ..<_>::default() };
+    let proto::ListManifestsReply { heads, rollback, .. } = client.list_manifests(request).await.ok()?.into_inner();
+
+    let current = heads.last().filter(|head| head.hash != hash)?;
+    let is_listed = heads.iter().any(|head| head.hash == hash);
+    let proto::RollbackPlan { is_earlier, wait_reason } = rollback.unwrap_or_default();
+    if !is_earlier && !is_listed {
+        return None;
+    }
+
     // This mirrors the decision of the agent and the cluster when the manifest is offered.
-    let is_taken = manifest.authority.unwrap_or_else(|| last_offered.trim() == head.hash);
-    (was_head && !is_taken).then(|| {
-        format!(
+    let last_offered = std::fs::read_to_string(config.last_offer()).unwrap_or_default();
+    let declared_current = last_offered.trim() == current.hash;
+    let accept = format!("run `blixard manifest accept {}`", config.name());
+    match (manifest.authority, declared_current) {
+        (Some(true), _) => None,
+        (None, true) => wait_reason.map(|reason| {
+            format!(
+                "this system's manifest is an earlier one, and stays pending: {reason}; to apply it, switch most hosts \
+                 back, or {accept}"
+            )
+        }),
+        (Some(false), _) | (None, false) => Some(format!(
             "this system declares the VMs of an earlier configuration, so the cluster keeps its current manifest; \
-             to apply this system's manifest, run `blixard manifest accept {}`",
-            config.name()
-        )
-    })
+             to apply this system's manifest, {accept}"
+        )),
+    }
 }

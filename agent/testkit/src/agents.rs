@@ -52,7 +52,7 @@ pub struct Host {
     pub zone: &'static str,
     pub role: &'static str,
     pub cpus: u32,
-    pub authority: bool,
+    pub authority: Option<bool>,
     /// `cluster.raise_level_after_seconds`
     pub level_after: u32,
     /// Additional TOML tables for the configuration.
@@ -79,7 +79,7 @@ impl Host {
             zone: "a",
             role: "auto",
             cpus: 4,
-            authority: false,
+            authority: Some(false),
             level_after: 0,
             tables: String::new(),
             traits: AgentOptions::default(),
@@ -103,7 +103,8 @@ impl Host {
         let is_listed = servers.iter().any(|server| server.starts_with(&format!("{name}@")));
         let reached = if is_listed { String::new() } else { format!("address = \"{address}\"\n") };
         let manifest_table = if self.manifest().exists() {
-            format!("[manifest]\npath = \"{dir}/manifest.json\"\nauthority = {authority}\n")
+            let authority = authority.map(|is_set| format!("authority = {is_set}\n")).unwrap_or_default();
+            format!("[manifest]\npath = \"{dir}/manifest.json\"\n{authority}")
         } else {
             String::new()
         };

@@ -42,7 +42,7 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
   "Firecracker loses vsock" = warned "no vsock connection after a pause" "firecracker" {
     vsock.cid = 3;
     firecracker.package = pkgs.firecracker // {
-      version = "1.16.1";
+      version = "1.16.2";
     };
   };
 }

@@ -83,7 +83,7 @@ impl Command {
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
-            Self::UpgradeProbe { .. } => Level(11),
+            Self::UpgradeProbe { .. } => Level(12),
         }
     }
 

@@ -125,7 +125,7 @@ pub struct VmSpec {
     pub router: bool,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
-    #[serde(default, with = "format::since_11")]
+    #[serde(default, with = "format::since_12")]
     pub motto: Option<String>,
 }
 
@@ -228,6 +228,11 @@ impl VmSpec {
     /// Returns how long after becoming ready an updated replica can still fail its release, in milliseconds.
     pub fn probation_ms(&self) -> u64 {
         u64::from(self.probation_seconds.unwrap_or(DEFAULT_PROBATION_SECONDS)) * 1000
+    }
+
+    /// Returns whether the guest may keep data: on volumes, on shared storage, or in a host's directory or device.
+    pub fn has_data(&self) -> bool {
+        self.disk_mib > 0 || Need::mount_point(&self.needs).is_some() || !self.uses.is_empty()
     }
 
     pub fn constraints(&self) -> Constraints {

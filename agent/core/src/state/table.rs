@@ -108,7 +108,7 @@ impl Table {
             Self::Users | Self::Traces => Level(6),
             Self::ManifestContents | Self::ManifestParts => crate::command::MANIFEST_PARTS_SINCE,
             #[cfg(feature = "next-level")]
-            Self::Greetings => Level(11),
+            Self::Greetings => Level(12),
         }
     }
 

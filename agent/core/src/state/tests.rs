@@ -213,6 +213,30 @@ fn a_previously_applied_manifest_stays_pending_and_a_new_one_is_applied() {
 }
 
 #[test]
+fn a_hosts_manifest_is_recognised_after_any_number_of_later_manifests() {
+    let mut fixture = Fixture::of_nodes(1);
+    let release = |vcpus| [("web", VmSpec { vcpus, ..vm("web", 1) })];
+    let apply = |fixture: &mut Fixture, vcpus| {
+        let from = ManifestOrigin::User("a test".to_owned());
+        fixture.propose(Command::OfferManifest { manifest: manifest(&release(vcpus)), from });
+    };
+    assert_eq!(offer(&mut fixture, &release(1), true, false), Some(ManifestReply::Applied));
+    apply(&mut fixture, 2);
+    assert_eq!(offer(&mut fixture, &release(2), true, false), Some(ManifestReply::Equal));
+    apply(&mut fixture, 3);
+    apply(&mut fixture, 4);
+    assert_eq!(offer(&mut fixture, &release(3), true, false), Some(ManifestReply::Held));
+
+    for round in 0..2 * u32::try_from(MAX_LISTED_MANIFESTS).unwrap() {
+        apply(&mut fixture, 4 + round % 2);
+    }
+    assert_eq!(fixture.state.manifests().len(), MAX_LISTED_MANIFESTS + 3, "the other manifests of users are dropped");
+    for vcpus in 1..=3 {
+        assert_eq!(offer(&mut fixture, &release(vcpus), false, false), Some(ManifestReply::Held), "{vcpus}");
+    }
+}
+
+#[test]
 fn a_pending_manifest_is_cleared_when_the_host_offers_the_current_one() {
     let mut fixture = Fixture::of_nodes(1);
     let old = [("web", vm("web", 1))];

@@ -1,7 +1,7 @@
 //! Golden tests for the encoding of each feature level, which is frozen once an agent with that level is released.
 //!
 //! `golden/1.txt` was written by the first release. It has one entry of each kind and all rows of the resulting state.
-//! `golden/2.txt` to `golden/10.txt` have the same for the additions of each later level. All of them are released.
+//! `golden/2.txt` to `golden/11.txt` have the same for the additions of each later level. Level 11 is not released yet.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use blixard_core::types::Level;
 use blixard_testkit::samples::{TERM, samples};
 
 mod level10;
+mod level11;
 mod level2;
 mod level3;
 mod level4;

@@ -37,8 +37,8 @@ use crate::config::Config;
 use crate::enrollment::Enrollment;
 use crate::notifications::{Notifier, agent_failure};
 use crate::reconciler;
-use crate::reconciler::lease::{self, HeldLease};
-use crate::reconciler::manifest_offer::{self, OfferTrigger};
+use crate::reconciler::lease::{HeldLease, LeaseRenewer};
+use crate::reconciler::manifest_offer::{Offer, OfferTrigger};
 use crate::reconciler::suspension;
 
 /// What the reconciler shares with the renewal of the lease.
@@ -77,12 +77,8 @@ where
     /// Offers the manifest. Aborts any earlier offer, so that an old manifest is never proposed after a new one.
     fn offer(&self, handle: &Handle, trigger: OfferTrigger, offering: &mut JoinSet<()>) {
         offering.abort_all();
-        offering.spawn(manifest_offer::run(
-            handle.clone(),
-            self.config.clone(),
-            trigger,
-            self.manifest_problems.clone(),
-        ));
+        let offer = Offer { handle: handle.clone(), api: self.api.clone(), config: self.config.clone() };
+        offering.spawn(offer.run(trigger, self.manifest_problems.clone()));
     }
 
     /// Runs this host in successive roles until the agent is stopped or fails.

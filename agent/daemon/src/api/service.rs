@@ -75,7 +75,7 @@ impl proto::api_server::Api for Service {
         &self,
         request: Request<proto::ListManifestsRequest>,
     ) -> Result<Response<proto::ListManifestsReply>, Status> {
-        self.manifest_list(request.into_inner().freshness()).await.map(Response::new)
+        self.manifest_list(request.into_inner()).await.map(Response::new)
     }
 
     async fn accept_manifest(

@@ -7,16 +7,16 @@ use std::time::Duration;
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_core::command::{CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
 use blixard_core::manifest::{Manifest, ManifestError};
-use blixard_core::types::Level;
+use blixard_core::state::MAX_LISTED_MANIFESTS;
+use blixard_core::types::{Hash, Level};
 use blixard_core::{limits, untrusted};
 use blixard_host::fence;
-use blixard_proto::api::{ListManifestsReply, ListManifestsRequest, Problem};
+use blixard_proto::api::{Freshness, ListManifestsReply, ListManifestsRequest, Problem, RollbackQuery};
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::rpc::Rpc;
 use blixard_sys::{input, memory};
 use tokio::sync::watch;
 
-use crate::api::handlers::instance::call_server;
+use crate::api::Service;
 use crate::config::{Config, ManifestFile};
 use crate::manifest_upload::{EncodedManifest, Submission};
 
@@ -56,24 +56,14 @@ struct DeclaredManifest {
     current_index: u64,
 }
 
-/// Offers the host's manifest. A refusal stays in `problems` until the next offer, or until this host sees that the
-/// manifest has become current.
-pub async fn run(handle: Handle, config: Config, trigger: OfferTrigger, problems: watch::Sender<Vec<Problem>>) {
-    let Some(file) = &config.manifest else { return };
-    problems.send_replace(Vec::new());
-    let Some(Refused { hash, reason }) = offer(&handle, file, &config.last_offer(), trigger).await else { return };
-    let host = config.name();
-    problems.send_replace(vec![Problem::new(
-        ProblemCode::ManifestRefused,
-        Subject::Host(host.as_str()),
-        format!("the manifest of {host} was refused: {reason}"),
-        format!("correct its configuration, or remove the cause and run `systemctl reload blixard` on {host}"),
-    )]);
-    let Some(hash) = hash else { return };
-    while current_hash(&handle).await.as_ref() != Some(&hash) {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    problems.send_replace(Vec::new());
+/// The reason for a retry.
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// What a host offers its manifest with.
+pub struct Offer {
+    pub handle: Handle,
+    pub api: Service,
+    pub config: Config,
 }
 
 struct Refused {
@@ -82,70 +72,187 @@ struct Refused {
     reason: String,
 }
 
-/// Returns the hash of the current manifest. A worker's state has no manifests, so it asks a server.
-async fn current_hash(handle: &Handle) -> Option<String> {
-    if let Some(hash) = handle.read(|state, _| Some(state.manifests().last_key_value()?.1.hash)).ok()? {
-        return Some(hash.to_string());
+impl Offer {
+    /// Offers the host's manifest. A refusal stays in `problems` until the next offer, or until this host sees that the
+    /// manifest has become current.
+    pub async fn run(self, trigger: OfferTrigger, problems: watch::Sender<Vec<Problem>>) {
+        let Some(file) = &self.config.manifest else { return };
+        problems.send_replace(Vec::new());
+        let Err(Refused { hash, reason }) = self.offer(file, trigger).await else { return };
+
+        let host = self.config.name();
+        problems.send_replace(vec![Problem::new(
+            ProblemCode::ManifestRefused,
+            Subject::Host(host.as_str()),
+            format!("the manifest of {host} was refused: {reason}"),
+            format!("correct its configuration, or remove the cause and run `systemctl reload blixard` on {host}"),
+        )]);
+
+        let Some(hash) = hash else { return };
+        while self.current_hash().await.as_ref() != Some(&hash) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        problems.send_replace(Vec::new());
     }
-    for server in handle.servers() {
-        let reply =
-            call_server(handle, server, Rpc::ListManifests, &ListManifestsRequest::default(), POLL_INTERVAL).await;
-        if let Ok(ListManifestsReply { mut heads, .. }) = reply {
-            return heads.pop().map(|head| head.hash);
+
+    /// Offers the manifest, retrying until the cluster responds.
+    async fn offer(&self, file: &ManifestFile, trigger: OfferTrigger) -> Result<(), Refused> {
+        // An earlier offer may have been aborted while it waited for a feature level.
+        self.handle.set_awaited_level(None);
+        let marker = self.config.last_offer();
+        let declared = read_in_background(file.clone(), marker.clone(), trigger).await?;
+        let hash = declared.manifest.hash;
+        self.handle.await_level(declared.manifest.level()).await;
+
+        let response = loop {
+            match self.submit(file, &declared).await {
+                Ok(Some(response)) => break response,
+                Ok(None) => return Ok(()),
+                Err(error) => {
+                    tracing::warn!(error = blixard_sys::error_chain(&*error), "cannot submit the manifest; retrying");
+                    tokio::time::sleep(super::RETRY_DELAY).await;
+                }
+            }
+        };
+
+        let CommandResponse { index, reply } = response;
+        if let Some(reason) = reply.refusal() {
+            tracing::error!(manifest = hash.short(), error = reason.one_line(), "the manifest was refused");
+            write_marker(&marker, hash, 0);
+            return Err(Refused { hash: Some(hash.to_string()), reason: reason.one_line() });
+        }
+        if is_pending(&reply) {
+            tracing::warn!(manifest = hash.short(), "the manifest is pending; see `blixard manifest ls`");
+            write_marker(&marker, hash, 0);
+        } else {
+            tracing::info!(manifest = hash.short(), ?reply, "submitted the manifest");
+            write_marker(&marker, hash, index);
+        }
+        Ok(())
+    }
+
+    /// Submits the manifest, unless the cluster would take it for a new one although it is not.
+    async fn submit(
+        &self,
+        file: &ManifestFile,
+        declared: &DeclaredManifest,
+    ) -> Result<Option<CommandResponse>, Failure> {
+        let DeclaredManifest { manifest, activated, .. } = declared;
+        if self.is_forgotten(declared).await? {
+            tracing::warn!(manifest = manifest.hash.short(), "not submitting a manifest that has long been replaced");
+            return Ok(None);
+        }
+
+        let authority = file.authority.unwrap_or_default();
+        let ordinary = ManifestOrigin::Host { node: self.handle.node(), activated: *activated, authority, carried: 0 };
+        let Some(deliberate) = self.deliberate_origin(file, declared).await? else {
+            return self.propose(manifest, ordinary).await.map(Some);
+        };
+
+        if self.must_wait(manifest.hash).await? {
+            let response = self.propose(manifest, ordinary).await?;
+            // Hosts that are switched at the same time see each other only once their offers are recorded.
+            if !is_pending(&response.reply) || self.must_wait(manifest.hash).await? {
+                return Ok(Some(response));
+            }
+        }
+        self.propose(manifest, deliberate).await.map(Some)
+    }
+
+    /// Returns whether the agent has merely restarted, and its manifest was current but is no longer in the history.
+    /// Below feature level 11, the history has only the listed manifests.
+    async fn is_forgotten(&self, declared: &DeclaredManifest) -> Result<bool, Failure> {
+        if declared.activated || declared.current_index == 0 {
+            return Ok(false);
+        }
+        let hash = declared.manifest.hash;
+        let ListManifestsReply { heads, rollback, .. } = self.list_manifests(hash).await?;
+        let is_known =
+            heads.iter().any(|head| head.hash == hash.to_string()) || rollback.is_some_and(|it| it.is_earlier);
+        Ok(heads.len() >= MAX_LISTED_MANIFESTS && !is_known)
+    }
+
+    /// Returns the origin with which an earlier manifest replaces the current one, if this switch may be a deliberate
+    /// rollback. It is one if the host declared the current manifest until now; otherwise it has merely missed an update.
+    async fn deliberate_origin(
+        &self,
+        file: &ManifestFile,
+        declared: &DeclaredManifest,
+    ) -> Result<Option<ManifestOrigin>, ProposeError> {
+        let Some(before) = &declared.previous_hash else { return Ok(None) };
+        if file.authority.is_some() || !declared.activated || is_auto_upgrading() {
+            return Ok(None);
+        }
+        let node = self.handle.node();
+
+        // A cluster at the oldest level must be told explicitly to make the manifest current. If another manifest
+        // becomes current between this read and the offer, the offer replaces it.
+        if self.handle.read(|state, _| state.level())? <= Some(Level::OLDEST) {
+            self.handle.barrier().await?;
+            let authority = self.current_manifest_index(before)?.is_some();
+            return Ok(Some(ManifestOrigin::Host { node, activated: true, authority, carried: 0 }));
+        }
+
+        // An operator may have made it current again since the last offer. Only servers know that.
+        let carried = self.current_manifest_index(before)?.unwrap_or(declared.current_index);
+        Ok(Some(ManifestOrigin::Host { node, activated: true, authority: false, carried }))
+    }
+
+    /// Returns whether the manifest must not roll the cluster back yet. A server that cannot tell counts as a reason.
+    async fn must_wait(&self, hash: Hash) -> Result<bool, Failure> {
+        let plan = self.list_manifests(hash).await?.rollback;
+        Ok(plan.is_none_or(|plan| plan.wait_reason.is_some()))
+    }
+
+    async fn propose(&self, manifest: &EncodedManifest, from: ManifestOrigin) -> Result<CommandResponse, Failure> {
+        if self.handle.read(|state, _| state.level())? < Some(MANIFEST_PARTS_SINCE) {
+            return Ok(self.handle.propose(manifest.inline_offer(from)).await?);
+        }
+        let mut submission = Submission::new(&self.handle, manifest);
+        loop {
+            let response = self.handle.propose(submission.offer(from.clone())).await?;
+            if submission.is_final(&response.reply).await? {
+                return Ok(response);
+            }
         }
     }
-    None
+
+    /// Returns the history, and the plan of a switch to the manifest `hash`.
+    async fn list_manifests(&self, hash: Hash) -> Result<ListManifestsReply, Failure> {
+        let query = RollbackQuery { host: self.config.name().to_string(), hash: hash.to_string() };
+        let request = ListManifestsRequest { freshness: Freshness::Linearizable.into(), rollback: Some(query) };
+        Ok(self.api.client().list_manifests(request).await?.into_inner())
+    }
+
+    /// Returns the hash of the current manifest. A worker's state has no manifests, so it asks a server.
+    async fn current_hash(&self) -> Option<String> {
+        if let Some(hash) = self.handle.read(|state, _| Some(state.manifests().last_key_value()?.1.hash)).ok()? {
+            return Some(hash.to_string());
+        }
+        let reply = self.api.client().list_manifests(ListManifestsRequest::default()).await.ok()?;
+        reply.into_inner().heads.pop().map(|head| head.hash)
+    }
+
+    /// Returns the log index that made the manifest `hash` current, if this host knows it to be current.
+    fn current_manifest_index(&self, hash: &str) -> Result<Option<u64>, ProposeError> {
+        self.handle.read(|state, _| {
+            let head = state.manifests().last_key_value();
+            head.filter(|(_, head)| head.hash.to_string() == hash).map(|(entry, _)| *entry)
+        })
+    }
 }
 
-/// Offers the manifest, retrying until the cluster responds.
-async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Option<Refused> {
-    // An earlier offer may have been aborted while it waited for a feature level.
-    handle.set_awaited_level(None);
-    let reading = (file.clone(), marker.to_owned());
-    let reading = tokio::task::spawn_blocking(move || {
-        let declared = read(&reading.0, &reading.1, trigger);
-        // The parsed manifest has been freed.
-        memory::trim();
-        declared
-    });
-    let declared = match reading.await.expect("reading a manifest does not panic") {
-        Ok(read) => read,
-        Err(error) => {
-            let error = blixard_sys::error_chain(&error);
-            tracing::error!(error, "cannot submit the manifest");
-            return Some(Refused { hash: None, reason: untrusted::abbreviate(&error, MAX_REASON_BYTES) });
-        }
-    };
-    let hash = declared.manifest.hash;
-    handle.await_level(declared.manifest.level()).await;
-    let mut refused = None;
-    let current_index = loop {
-        match propose(handle, file, &declared).await {
-            Ok(CommandResponse { reply: Reply::Manifest { result: ManifestReply::Held, .. }, .. }) => {
-                tracing::warn!(manifest = hash.short(), "the manifest is pending; see `blixard manifest ls`");
-                break 0;
-            }
-            Ok(CommandResponse { index, reply }) => {
-                if let Some(reason) = reply.refusal() {
-                    tracing::error!(manifest = hash.short(), error = reason.one_line(), "the manifest was refused");
-                    refused = Some(Refused { hash: Some(hash.to_string()), reason: reason.one_line() });
-                    break 0;
-                }
-                tracing::info!(manifest = hash.short(), ?reply, "submitted the manifest");
-                break index;
-            }
-            Err(error) => {
-                tracing::warn!(error = blixard_sys::error_chain(&*error), "cannot submit the manifest; retrying");
-                tokio::time::sleep(super::RETRY_DELAY).await;
-            }
-        }
-    };
+fn is_pending(reply: &Reply) -> bool {
+    matches!(reply, Reply::Manifest { result: ManifestReply::Held, .. })
+}
+
+/// Records the manifest that was offered, and the log index at which it was current, or 0.
+fn write_marker(marker: &Path, hash: Hash, current_index: u64) {
     let noted = std::fs::write(index_file(marker), current_index.to_string());
     if let Err(source) = noted.and_then(|()| std::fs::write(marker, hash.to_string())) {
         let error = OfferError::Mark { path: marker.to_owned(), source };
         tracing::warn!(error = blixard_sys::error_chain(&error), "the next agent start will be treated as a boot");
     }
-    refused
 }
 
 /// Returns the path of the file that holds the log index at which the marker's manifest was current.
@@ -153,47 +260,21 @@ fn index_file(marker: &Path) -> PathBuf {
     marker.with_extension("entry")
 }
 
-/// Proposes the manifest once. Switching a host from the current manifest to an earlier one is a deliberate rollback;
-/// a host that declared some other manifest has merely missed an update.
-async fn propose(
-    handle: &Handle,
-    file: &ManifestFile,
-    declared: &DeclaredManifest,
-) -> Result<CommandResponse, Box<dyn Error + Send + Sync>> {
-    let DeclaredManifest { manifest, activated, previous_hash: before, current_index } = declared;
-    let mut authority = file.authority.unwrap_or_default();
-    let mut current_index = *current_index;
-    let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !is_auto_upgrading());
-    match known {
-        None => current_index = 0,
-        // A cluster at the oldest level must be told explicitly to make the manifest current. If another manifest
-        // becomes current between this read and the offer, the offer replaces it.
-        Some(before) if handle.read(|state, _| state.level())? <= Some(Level::OLDEST) => {
-            handle.barrier().await?;
-            authority = current_manifest_index(handle, before)?.is_some();
-            current_index = 0;
-        }
-        // An operator may have made it current again since the last offer. Only servers know that.
-        Some(before) => current_index = current_manifest_index(handle, before)?.unwrap_or(current_index),
-    }
-    let from = ManifestOrigin::Host { node: handle.node(), activated: *activated, authority, carried: current_index };
-    if handle.read(|state, _| state.level())? < Some(MANIFEST_PARTS_SINCE) {
-        return Ok(handle.propose(manifest.inline_offer(from)).await?);
-    }
-    let mut submission = Submission::new(handle, manifest);
-    loop {
-        let response = handle.propose(submission.offer(from.clone())).await?;
-        if submission.is_final(&response.reply).await? {
-            return Ok(response);
-        }
-    }
-}
-
-/// Returns the log index that made the manifest `hash` current, if this host knows it to be current.
-fn current_manifest_index(handle: &Handle, hash: &str) -> Result<Option<u64>, ProposeError> {
-    handle.read(|state, _| {
-        let head = state.manifests().last_key_value();
-        head.filter(|(_, head)| head.hash.to_string() == hash).map(|(entry, _)| *entry)
+async fn read_in_background(
+    file: ManifestFile,
+    marker: PathBuf,
+    trigger: OfferTrigger,
+) -> Result<DeclaredManifest, Refused> {
+    let reading = tokio::task::spawn_blocking(move || {
+        let declared = read(&file, &marker, trigger);
+        // The parsed manifest has been freed.
+        memory::trim();
+        declared
+    });
+    reading.await.expect("reading a manifest does not panic").map_err(|error| {
+        let error = blixard_sys::error_chain(&error);
+        tracing::error!(error, "cannot submit the manifest");
+        Refused { hash: None, reason: untrusted::abbreviate(&error, MAX_REASON_BYTES) }
     })
 }
 

@@ -1,10 +1,13 @@
 //! A host's own manifest: offered at start and on reload, and left pending if it is outdated.
 
+use blixard_core::manifest::Manifest;
+use blixard_core::state::MAX_LISTED_MANIFESTS;
+use blixard_core::types::Level;
 use blixard_daemon::agent::Control;
-use blixard_proto::api::{AcceptManifestRequest, RollBackManifestRequest, StatusReply};
+use blixard_proto::api::{AcceptManifestRequest, ListManifestsRequest, RollBackManifestRequest, StatusReply};
 use blixard_testkit::agents::{Agent, Host, manifest, manifest_of, wait_for};
 
-use super::{apply, start, wait_for_all_servers};
+use super::{apply, start, wait_for_all_servers, wait_for_servers};
 
 /// Waits until exactly `vms` are declared and the number of pending manifests is `pending`.
 async fn wait_for_vms(agent: &Agent, vms: &[&str], pending: usize) -> StatusReply {
@@ -65,7 +68,7 @@ async fn a_previously_current_manifest_stays_pending_until_a_user_accepts_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_authoritative_host_reapplies_an_old_manifest_on_reload_but_not_at_boot() {
     let [mut alpha] = Host::uninitialised(["alpha"]);
-    alpha.authority = true;
+    alpha.authority = Some(true);
     write_host_manifest(&alpha, "a");
     let agent = alpha.start();
     wait_for_vms(&agent, &["a"], 0).await;
@@ -138,4 +141,110 @@ async fn a_manifest_that_the_cluster_has_does_not_enter_the_log_again() {
     agent.send(Control::Reload).await;
     wait_for_vms(&agent, &["b"], 1).await;
     assert!(before > 0 && mentions() == before, "{before} and {}", mentions());
+}
+
+/// Returns a manifest with `servers` servers, and a database and a web server of these priorities.
+fn release(servers: usize, db_priority: u32, web_priority: u32) -> Vec<u8> {
+    let db = format!(r#", "diskMiB": 1, "priority": {db_priority}"#);
+    let web = format!(r#", "priority": {web_priority}"#);
+    manifest_of(&format!(r#""servers": {servers}"#), &[("db", &db), ("web", &web)])
+}
+
+fn hash_of(json: &[u8]) -> String {
+    Manifest::parse(json).unwrap().hash().to_string()
+}
+
+/// Switches a host to the manifest `json`, and waits until its agent has finished the offer.
+async fn switch(host: &Host, agent: &Agent, json: &[u8]) {
+    std::fs::write(host.manifest(), json).unwrap();
+    agent.send(Control::Reload).await;
+    wait_for_offer(host, json).await;
+}
+
+async fn wait_for_offer(host: &Host, json: &[u8]) {
+    wait_for("the offer", async || {
+        let offered = std::fs::read_to_string(host.config().last_offer()).unwrap_or_default();
+        if offered == hash_of(json) { Ok(()) } else { Err(offered) }
+    })
+    .await;
+}
+
+async fn current_hash(agent: &Agent) -> String {
+    let reply = agent.client().await.list_manifests(ListManifestsRequest::default()).await.unwrap();
+    reply.into_inner().heads.pop().unwrap().hash
+}
+
+/// Starts three hosts that declare `old`, and switches them all to `new`.
+async fn start_updated(old: &[u8], new: &[u8]) -> ([Host; 3], [Agent; 3]) {
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
+    for host in &mut hosts {
+        host.authority = None;
+        std::fs::write(host.manifest(), old).unwrap();
+    }
+    let agents = hosts.each_ref().map(Host::start);
+    for host in &hosts {
+        wait_for_offer(host, old).await;
+    }
+    for (host, agent) in hosts.iter().zip(&agents) {
+        switch(host, agent, new).await;
+    }
+    (hosts, agents)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_that_changes_a_vm_with_data_waits_for_most_hosts() {
+    // With one server, two of the hosts are workers.
+    for servers in [3, 1] {
+        let old = release(servers, 1, 1);
+        let new = release(servers, 2, 1);
+        let (hosts, agents) = start_updated(&old, &new).await;
+        wait_for_servers(&agents[0], servers, 3).await;
+
+        switch(&hosts[2], &agents[2], &old).await;
+        assert_eq!(current_hash(&agents[0]).await, hash_of(&new));
+        let status = wait_for_vms(&agents[0], &["db", "web"], 1).await;
+        let problem = status.problem_details.iter().find(|problem| problem.code == "manifest-outdated").unwrap();
+        let reason = "only 1 of 3 hosts have returned to it, and it would change or remove VMs with data (db)";
+        assert!(problem.message.ends_with(reason), "{}", problem.message);
+
+        switch(&hosts[1], &agents[1], &old).await;
+        assert_eq!(current_hash(&agents[0]).await, hash_of(&old));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_that_are_rolled_back_at_once_count_each_other() {
+    let old = release(3, 1, 1);
+    let (hosts, agents) = start_updated(&old, &release(3, 2, 1)).await;
+    tokio::join!(switch(&hosts[1], &agents[1], &old), switch(&hosts[2], &agents[2], &old));
+    assert_eq!(current_hash(&agents[0]).await, hash_of(&old));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_host_rolls_back_vms_without_data() {
+    let old = release(3, 1, 1);
+    let (hosts, agents) = start_updated(&old, &release(3, 1, 2)).await;
+    switch(&hosts[2], &agents[2], &old).await;
+    assert_eq!(current_hash(&agents[0]).await, hash_of(&old));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn below_level_11_a_restart_does_not_submit_a_manifest_that_the_cluster_has_forgotten() {
+    let [mut alpha] = Host::uninitialised(["alpha"]);
+    alpha.traits.max_level = Level(10);
+    let declared = release(1, 1, 0);
+    std::fs::write(alpha.manifest(), &declared).unwrap();
+    let agent = alpha.start();
+    wait_for_offer(&alpha, &declared).await;
+    let mut last = Vec::new();
+    for priority in (1..).take(MAX_LISTED_MANIFESTS) {
+        last = release(1, 1, priority);
+        apply(&agent, last.clone()).await.unwrap();
+    }
+    agent.stop().await;
+
+    // An offer is answered before an agent can be healthy and have applied another entry.
+    let agent = alpha.start();
+    agent.wait_until_healthy().await;
+    assert_eq!(current_hash(&agent).await, hash_of(&last));
 }

@@ -61,7 +61,7 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
             .tasks,
         []
     );
-    let manifests = client.list_manifests(proto::ListManifestsRequest { freshness }).await.unwrap();
+    let manifests = client.list_manifests(proto::ListManifestsRequest { freshness, rollback: None }).await.unwrap();
     assert_eq!(manifests.into_inner().heads, []);
     let known = client.status(proto::StatusRequest { freshness }).await.unwrap().into_inner();
     assert_eq!((known.nodes.len(), cluster(&known).confirmed), (3, false));

@@ -11,10 +11,14 @@ use crate::manifest::{
 };
 use crate::refusal::Refusal;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
-use crate::types::{Hash, NodeId, Timestamp, VmName};
+use crate::types::{Hash, Level, NodeId, Timestamp, VmName};
 
+/// The number of recent manifests whose records are listed with their changes.
+pub const MAX_LISTED_MANIFESTS: usize = 256;
 /// Maximum number of history records, which are used to recognise a manifest that a host offers again.
-const MAX_HISTORY: usize = 256;
+const MAX_HISTORY: usize = 10_000;
+/// The level from which the history keeps a manifest that a host has declared after it is no longer listed.
+const LONG_HISTORY_SINCE: Level = Level(11);
 /// The number of recent manifests stored in full, for rollback.
 const MAX_FULL_MANIFESTS: usize = 8;
 /// Maximum number of diff lines stored per record.
@@ -74,9 +78,17 @@ pub struct ManifestRecord {
     /// The changes that the manifest made, if it was applied at feature level 7 or later.
     #[serde(default, with = "format::since_7")]
     pub differences: Vec<Difference>,
+    /// Whether a host has offered this manifest, if a user applied it.
+    #[serde(default, with = "format::since_11")]
+    pub was_offered: bool,
 }
 
 impl ManifestRecord {
+    /// Returns whether a host has declared the manifest, and so may offer it again.
+    fn was_declared(&self) -> bool {
+        self.was_offered || matches!(self.from, ManifestOrigin::Host { .. })
+    }
+
     /// Returns the changes that the manifest made, one per line.
     pub fn diff_lines(&self) -> Vec<String> {
         self.legacy_diff.iter().cloned().chain(self.differences.iter().map(ToString::to_string)).collect()
@@ -173,6 +185,7 @@ impl State {
 
     fn hold_manifest(&mut self, node: NodeId, manifest: StoredManifest, at: Timestamp) -> Reply {
         let hash = manifest.hash();
+        self.record_offer(hash);
         self.pending_manifests.insert(node, PendingManifest { manifest, since: at });
         self.dirty.pending_manifests.insert(node);
         self.record_node_event(node, NodeEvent::ManifestPending { manifest: hash });
@@ -220,8 +233,25 @@ impl State {
 
     /// Handles an offer of the current manifest.
     fn confirm_manifest(&mut self, host: Option<NodeId>, hash: Hash) -> Reply {
+        if host.is_some() {
+            self.record_offer(hash);
+        }
         self.clear_pending_manifests(host);
         Reply::Manifest { result: ManifestReply::Equal, hash }
+    }
+
+    /// Records that a host has offered a manifest, so that the history keeps it.
+    fn record_offer(&mut self, hash: Hash) {
+        if self.level() < Some(LONG_HISTORY_SINCE) {
+            return;
+        }
+        let newest = self.manifests.iter_mut().rev().find(|(_, record)| record.hash == hash);
+        if let Some((index, record)) = newest
+            && !record.was_declared()
+        {
+            record.was_offered = true;
+            self.dirty.manifests.insert(*index);
+        }
     }
 
     /// Returns whether a new manifest still lacks a majority of hosts, counting `node` and earlier offers.
@@ -241,6 +271,11 @@ impl State {
     /// Returns whether the manifest with this hash is in the history.
     pub fn was_applied(&self, hash: Hash) -> bool {
         self.manifests.values().any(|record| record.hash == hash)
+    }
+
+    /// Returns whether the manifest with this hash was current, and has been replaced.
+    pub fn is_earlier_manifest(&self, hash: Hash) -> bool {
+        self.was_applied(hash) && !self.is_current_manifest(hash)
     }
 
     /// Returns whether only users have applied manifests since the one with this hash. No host has declared a newer one.
@@ -328,8 +363,9 @@ impl State {
         };
         let who = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
         // Insert the record first: its settings determine how the VMs are updated.
-        self.manifests
-            .insert(index, ManifestRecord { hash, at, from, legacy_diff, manifest: Some(stored), differences });
+        let manifest = Some(stored);
+        let record = ManifestRecord { hash, at, from, legacy_diff, manifest, differences, was_offered: false };
+        self.manifests.insert(index, record);
         self.dirty.manifests.insert(index);
         for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
             // A VM that a user stopped stays stopped.
@@ -339,10 +375,28 @@ impl State {
         }
         self.record_cluster_event(ClusterEvent::ManifestApplied { manifest: hash, from: who });
         self.trim_history();
-        self.clear_pending_manifests(self.hosts_offering(hash).collect::<Vec<_>>());
+        let offering: Vec<_> = self.hosts_offering(hash).collect();
+        if !offering.is_empty() {
+            self.record_offer(hash);
+        }
+        self.clear_pending_manifests(offering);
         self.update_manifest_references();
         self.expire_manifest_uploads(at);
         Ok(Reply::Manifest { result: ManifestReply::Applied, hash })
+    }
+
+    /// Returns the VMs with data that the manifest `hash` would change or remove. If the state no longer has that
+    /// manifest in full, returns all VMs with data.
+    ///
+    /// This takes time in proportion to the sizes of both manifests.
+    pub fn changed_vms_with_data(&self, hash: Hash) -> Vec<VmName> {
+        let recorded = self.manifests.values().filter(|record| record.hash == hash);
+        let pending = self.pending_manifests.values().map(|pending| &pending.manifest);
+        let mut stored = recorded.filter_map(|record| record.manifest.as_ref()).chain(pending);
+        let manifest = stored.find(|stored| stored.hash() == hash).map(|stored| self.load_manifest(stored));
+
+        let (changed, _) = self.changed_vms(&manifest.unwrap_or_default());
+        changed.into_iter().filter(|(_, spec)| spec.has_data()).map(|(name, _)| name).collect()
     }
 
     /// Returns the current and the new declarations of the VMs that `manifest` adds, changes or removes.
@@ -355,11 +409,25 @@ impl State {
         (before, after)
     }
 
+    /// Trims the history after one record was added.
     fn trim_history(&mut self) {
+        let keeps_declared = self.level() >= Some(LONG_HISTORY_SINCE);
+        if let Some((&index, unlisted)) = self.manifests.iter_mut().nth_back(MAX_LISTED_MANIFESTS) {
+            // A host offers its manifest at every start. If the cluster had forgotten it, it would be applied as new.
+            if keeps_declared && unlisted.was_declared() {
+                unlisted.legacy_diff = Vec::new();
+                unlisted.differences = Vec::new();
+            } else {
+                self.manifests.remove(&index);
+            }
+            self.dirty.manifests.insert(index);
+        }
+
         while self.manifests.len() > MAX_HISTORY {
             let (oldest, _) = self.manifests.pop_first().expect("the history is not empty");
             self.dirty.manifests.insert(oldest);
         }
+
         let full = self.manifests.iter().rev().filter(|(_, record)| record.manifest.is_some());
         for index in full.skip(MAX_FULL_MANIFESTS).map(|(index, _)| *index).collect::<Vec<_>>() {
             self.manifests.get_mut(&index).expect("the record was listed above").manifest = None;

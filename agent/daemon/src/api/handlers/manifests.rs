@@ -3,12 +3,13 @@
 use blixard_core::command::{Command, CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
 use blixard_core::limits;
 use blixard_core::manifest::Manifest;
-use blixard_core::types::NodeId;
+use blixard_core::state::State;
+use blixard_core::types::{Hash, NodeId, NodeName};
 use blixard_proto::api as proto;
 use tonic::{Response, Status};
 
 use crate::api::view::manifests;
-use crate::api::{Service, check_size, in_background, to_status};
+use crate::api::{Service, check_size, in_background, parse, to_status};
 use crate::manifest_upload::{EncodedManifest, Submission, UploadError};
 
 /// A user's manifest file up to this size takes one log entry, which is faster than an upload.
@@ -42,24 +43,23 @@ impl Service {
         apply_reply(self.propose(command).await?)
     }
 
-    pub(crate) async fn manifest_list(&self, freshness: proto::Freshness) -> Result<proto::ListManifestsReply, Status> {
-        self.await_fresh(freshness).await?;
+    pub(crate) async fn manifest_list(
+        &self,
+        request: proto::ListManifestsRequest,
+    ) -> Result<proto::ListManifestsReply, Status> {
+        let query = request.rollback.as_ref().map(parse_rollback_query).transpose()?;
+        self.await_fresh(request.freshness()).await?;
+
         let small = self.read(|state, _| {
-            let list =
-                || proto::ListManifestsReply { heads: manifests::history(state), held: manifests::pending(state) };
-            (!manifests::has_large_pending(state)).then(list)
+            let is_rollback = query.as_ref().is_some_and(|(_, hash)| state.is_earlier_manifest(*hash));
+            let needs_copy = is_rollback || manifests::has_large_pending(state);
+            (!needs_copy).then(|| list_manifests(state, query.as_ref()))
         })?;
         if let Some(reply) = small {
             return Ok(reply);
         }
         let copy = self.handle()?.copy_state().await.map_err(|error| to_status(&error))?;
-        in_background(move || {
-            Ok(proto::ListManifestsReply {
-                heads: manifests::history(&copy.0),
-                held: manifests::compare_pending(&copy.0),
-            })
-        })
-        .await
+        in_background(move || Ok(list_manifests(&copy.0, query.as_ref()))).await
     }
 
     /// Returns node `name` if it has a pending manifest. An empty name selects the only node that has one.
@@ -84,6 +84,18 @@ impl Service {
             (None, _) if name.is_empty() => Err(Status::failed_precondition("no manifest is pending")),
             (None, _) => Err(Status::failed_precondition(format!("{name} has no pending manifest"))),
         }
+    }
+}
+
+fn parse_rollback_query(query: &proto::RollbackQuery) -> Result<(NodeName, Hash), Status> {
+    Ok((parse(&query.host)?, parse(&query.hash)?))
+}
+
+fn list_manifests(state: &State, rollback: Option<&(NodeName, Hash)>) -> proto::ListManifestsReply {
+    proto::ListManifestsReply {
+        heads: manifests::history(state),
+        held: manifests::compare_pending(state),
+        rollback: rollback.map(|(host, hash)| manifests::rollback_plan(state, host, *hash)),
     }
 }
 

@@ -1,7 +1,5 @@
 //! The problems of the cluster and its hosts. Instance problems are in `instances`.
 
-use std::collections::BTreeMap;
-
 use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::schedule::awaited_copies;
 use blixard_core::state::{Divergence, Node, State};
@@ -39,7 +37,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(volumes::kept(state));
     problems.extend(volumes::unsaved_files(state));
     problems.extend(super::stuck_tasks::problems(state, server::now()));
-    problems.extend(pending_manifests(state));
+    problems.extend(super::manifests::problems(state));
     problems
 }
 
@@ -74,40 +72,6 @@ fn pending_transitions(state: &State, node: &proto::Node) -> impl Iterator<Item 
         problem(ProblemCode::HostUnregistered, "has not registered yet", hint)
     });
     [removal, reboot, registration].into_iter().flatten()
-}
-
-/// Returns a problem for each host whose manifest has not been applied.
-fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
-    let mut offers = BTreeMap::new();
-    state.pending_manifests().iter().map(move |(node, pending)| {
-        let name = state.name_of(*node);
-        let hash = pending.manifest.hash();
-        let accept = format!("`blixard manifest accept {name}`");
-        if state.was_overridden(hash) {
-            return Problem::new(
-                ProblemCode::ManifestOverridden,
-                Subject::Host(&name),
-                format!("{name} declares a manifest that a user has since replaced"),
-                format!("to keep that change, add it to the hosts' configuration; to undo it, run {accept}"),
-            );
-        }
-        if state.was_applied(hash) {
-            return Problem::new(
-                ProblemCode::ManifestOutdated,
-                Subject::Host(&name),
-                format!("{name} declares an earlier manifest, which was not applied"),
-                format!("review it with `blixard manifest ls`, then switch {name} to the current configuration, or undo the later changes with {accept}"),
-            );
-        }
-        let declaring = *offers.entry(hash).or_insert_with(|| state.hosts_offering(hash).count());
-        let all = state.nodes().len();
-        Problem::new(
-            ProblemCode::ManifestPending,
-            Subject::Host(&name),
-            format!("{name} declares a new manifest, which is pending until most hosts declare it ({declaring} of {all})"),
-            format!("switch the other hosts, or run {accept}"),
-        )
-    })
 }
 
 /// Returns a problem for each server that is reachable but not following the leader.
