@@ -402,6 +402,7 @@ impl Server {
 
     fn tick(&mut self) {
         self.ticks += 1;
+        self.keep_leading_for_failover();
         // A closing follower must not start an election.
         if !self.closing || self.is_leader() {
             self.driver.tick();

@@ -116,7 +116,7 @@ pub trait Inbound: Send + Sync + 'static {
     async fn heartbeats(&self, via: NodeId, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError>;
     /// Returns the pending feature level upgrade, as far as this node knows.
     fn pending_upgrade(&self) -> Option<PendingUpgrade>;
-    /// Returns the lagging servers (those that the leader has not heard from recently), as far as this node knows.
+    /// Returns the lagging servers (those that do not respond to the leader, or whose disk has stalled), as far as this node knows.
     fn lagging(&self) -> Vec<NodeId>;
     /// Serves an API request that another member has proxied for its client.
     async fn api(&self, request: ApiRequest) -> ApiResponse;
@@ -292,6 +292,8 @@ struct Shared {
     log_throttle: listener::LogThrottle,
     rate_limiter: Arc<rate_limit::RateLimiter>,
     tasks: Tasks,
+    /// The runtime on which the transport was started.
+    runtime: tokio::runtime::Handle,
 }
 
 impl Shared {
@@ -376,6 +378,7 @@ impl Transport {
             log_throttle: listener::LogThrottle::default(),
             rate_limiter: Arc::default(),
             tasks: Tasks::default(),
+            runtime: tokio::runtime::Handle::current(),
         });
         shared.tasks.spawn(listener::run(listener, shared.clone()));
         shared.tasks.spawn(link::follow_directory(shared.clone()));

@@ -39,6 +39,7 @@ pub mod wire;
 
 use std::collections::VecDeque;
 
+pub use ack_delays::ACK_TIMEOUT;
 use entry_cache::EntryCache;
 pub use lost_log::LostLog;
 pub use membership::{Membership, MembershipChange, RefusedChange};
@@ -55,7 +56,7 @@ pub use ready_batch::{
 pub use recovered::{Position, Recovered, StartError, hard_state_after_snapshot};
 pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings, TICK};
 pub use snapshot::Checkpoint;
-pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, SoftState, Status};
+pub use status::{CAUGHT_UP_ENTRIES, Peer, PeerDisk, Role, SoftState, Status};
 pub use transfer::{Transfer, TransferReason, successor};
 
 use crate::types::{LeaseTerms, RaftId};
@@ -86,6 +87,8 @@ pub struct Driver {
     /// The last transfer that this server started. It is obsolete once the term or the role has changed.
     transfer: Option<Transfer>,
     stopping: Option<transfer::Stopping>,
+    /// See [`Self::tolerate_stall`].
+    tolerated_stall_ticks: u64,
     ack_delays: ack_delays::AckDelays,
     peer_activity: peer_activity::PeerActivity,
     commit_notices: commit_notices::CommitNotices,
@@ -138,6 +141,7 @@ impl Driver {
             election,
             transfer: None,
             stopping: None,
+            tolerated_stall_ticks: 0,
             ack_delays: ack_delays::AckDelays::default(),
             peer_activity: peer_activity::PeerActivity::default(),
             commit_notices: commit_notices::CommitNotices::default(),

@@ -11,7 +11,11 @@
 //! With two hosts, one votes and the other is a learner, because two voters tolerate no more failures than one. If two
 //! of three voters remain, both stay, because a single voter would hold the only copy.
 
+mod voters;
+
 use std::collections::BTreeSet;
+
+pub use voters::{Voters, is_working_server};
 
 use crate::driver::{Membership, MembershipChange, Status, successor};
 use crate::manifest::MAX_SERVERS;
@@ -109,8 +113,8 @@ impl Candidate {
 /// Returns the next single change from the current servers towards the desired ones.
 ///
 /// A new voter stays a learner until all new voters have caught up, so the number of voters is even only for the
-/// duration of a change. An outgoing voter stays until its replacement is ready. It is removed first if it is
-/// unreachable and last otherwise, and only if the remaining reachable voters form a quorum.
+/// duration of a change. An outgoing voter stays until its replacement is ready. It is removed first if it has
+/// failed and last otherwise, and only if the remaining working voters form a quorum.
 #[must_use]
 pub fn next_step(
     state: &State,
@@ -135,8 +139,8 @@ pub fn next_step(
     let is_ready = voting.len() == wanted.voting.len() && voting.difference(&servers.voters).all(has_caught_up);
     if is_ready {
         let outgoing = || servers.voters.difference(&voting);
-        let is_unreachable = |raft: &&RaftId| **raft != own && !is_reachable(status, own, **raft);
-        if let Some(step) = outgoing().filter(is_unreachable).find_map(|raft| removal(*raft, own, &voting, status)) {
+        let has_failed = |raft: &&RaftId| status.peers.iter().any(|peer| peer.id == **raft && peer.has_failed());
+        if let Some(step) = outgoing().filter(has_failed).find_map(|raft| removal(*raft, own, &voting, status)) {
             return Some(step);
         }
         // With several outgoing voters, removals and promotions alternate.
@@ -164,8 +168,8 @@ fn is_emptied(state: &State, id: NodeId, node: &Node) -> bool {
     node.leaving && state.is_empty(id) && awaited_copies(state, id).next().is_none()
 }
 
-fn is_reachable(status: &Status, own: RaftId, raft: RaftId) -> bool {
-    raft == own || status.peers.iter().any(|peer| peer.id == raft && peer.recently_active)
+fn is_working(status: &Status, own: RaftId, raft: RaftId) -> bool {
+    raft == own || status.peers.iter().any(|peer| peer.id == raft && peer.is_working())
 }
 
 fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status) -> Option<MembershipStep> {
@@ -175,7 +179,7 @@ fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status)
         return successor(targets).map(MembershipStep::TransferLeadership);
     }
     let left = || voters.iter().filter(|voter| **voter != id);
-    let is_safe = left().filter(|voter| is_reachable(status, own, **voter)).count() > left().count() / 2;
+    let is_safe = left().filter(|voter| is_working(status, own, **voter)).count() > left().count() / 2;
     is_safe.then_some(MembershipStep::Change(MembershipChange::Remove(id)))
 }
 
@@ -196,38 +200,38 @@ pub fn transfer_target(state: &State, to: Option<NodeId>, status: &Status) -> Re
         format!("{name} cannot become the leader: it is not a voting server; run `blixard node ls` to list the voters")
     })?;
     match voters().find(|peer| peer.id == raft) {
-        Some(peer) if peer.recently_active => Ok(raft),
-        Some(_) => Err(format!("{name} cannot become the leader: it is unreachable")),
+        Some(peer) if !peer.recently_active => Err(format!("{name} cannot become the leader: it is unreachable")),
+        Some(peer) if peer.has_failed() => Err(format!("{name} cannot become the leader: its disk has stalled")),
+        Some(_) => Ok(raft),
         None => Err(format!("{name} is already the leader")),
     }
 }
 
-/// Returns why `node` must not be removed, if the remaining reachable servers would not form a quorum.
+/// Returns why `node` must not be removed, if the remaining working servers would not form a quorum.
 #[must_use]
 pub fn check_removal(
     state: &State,
     node: NodeId,
     voters: &BTreeSet<RaftId>,
-    answers: impl Fn(NodeId) -> bool,
+    works: impl Fn(NodeId) -> bool,
 ) -> Option<String> {
     let is_voter = |node: &Node| node.raft.is_some_and(|raft| voters.contains(&raft));
     let name = &state.nodes().get(&node).filter(|member| is_voter(member))?.name;
     let left = state.nodes().iter().filter(|(id, other)| **id != node && is_voter(other));
-    let (reachable, unreachable): (Vec<_>, Vec<_>) = left.partition(|(id, _)| answers(**id));
+    let (working, failed): (Vec<_>, Vec<_>) = left.partition(|(id, _)| works(**id));
     let all = voters.len() - 1;
     if all == 0 {
         let mut others = state.nodes().iter().filter(|(id, other)| **id != node && other.role != NodeRole::Worker);
         let why =
             format!("{name} is the only server, and no other reachable host can become a server; add a host first");
-        return others.all(|(id, _)| !answers(*id)).then_some(why);
+        return others.all(|(id, _)| !works(*id)).then_some(why);
     }
-    let unreachable: Vec<_> = unreachable.into_iter().map(|(_, other)| other.name.as_str()).collect();
-    (reachable.len() <= all / 2).then(|| {
+    let failed: Vec<_> = failed.into_iter().map(|(_, other)| other.name.as_str()).collect();
+    (working.len() <= all / 2).then(|| {
         format!(
-            "without {name}, only {} of {all} servers would be reachable, which is not a quorum; bring {} back online \
-             first",
-            reachable.len(),
-            unreachable.join(", ")
+            "without {name}, only {} of {all} servers would be working, which is not a quorum; bring {} back first",
+            working.len(),
+            failed.join(", ")
         )
     })
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory};
+use crate::membership::is_working_server;
 use crate::schedule::maintenance::reboots::quorum_blocker;
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
 use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
@@ -394,16 +395,16 @@ fn has_other_failover(placement: &Placement, vm: &ObservedVm) -> bool {
 }
 
 /// Returns whether this node should reboot its host now: the leader has ordered it, the node is empty, and the
-/// quorum does not depend on it.
+/// quorum does not depend on it. `lagging` has the servers that the leader reports as such.
 #[must_use]
-pub fn should_reboot(node: NodeId, state: &State, observed: &Observed) -> bool {
+pub fn should_reboot(node: NodeId, state: &State, lagging: &[NodeId], observed: &Observed) -> bool {
     let is_idle = observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive);
     state.is_reboot_requested(node)
         && state.workload_count(node) == 0
         && !state.is_sending_volumes(node)
         && !state.is_handing_over(node)
         && is_idle
-        && quorum_blocker(state, node).is_none()
+        && quorum_blocker(state, node, |server| is_working_server(state, lagging, server)).is_none()
 }
 
 fn placement_here<'a>(node: NodeId, state: &'a State, id: &InstanceId) -> Option<&'a Placement> {

@@ -39,7 +39,7 @@ pub use placement::neighbours::Tenancy;
 pub use placement::start_order::awaited_vm;
 pub use placement::unfit::UnfitReason;
 pub use placement::unfit_standbys::awaited_copies;
-pub use policy::loss::{LossEstimate, LossEstimator, Outage, breaks_quorum};
+pub use policy::loss::{LossEstimate, LossEstimator, Outage};
 pub use policy::rebalance::rebalance;
 pub use policy::relocation::Relocation;
 

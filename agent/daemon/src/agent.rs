@@ -44,7 +44,6 @@ use crate::{telemetry, web};
 mod api_certificate;
 pub mod boot;
 mod certificate_renewal;
-mod consensus_thread;
 mod data;
 mod degraded;
 mod file_access;
@@ -60,12 +59,14 @@ mod registration;
 mod relay_facts;
 mod role;
 mod runner_inventory;
+mod runtime_thread;
 mod uplinks;
 mod watchdog;
 
 use data::Data;
 use machine::{MachineError, QuarantineReason};
 use role::HostContext;
+use runtime_thread::RuntimeThread;
 
 /// Exit status after a disk or data error: `EX_IOERR` from `sysexits.h`.
 pub const EXIT_DISK: u8 = 74;
@@ -335,7 +336,8 @@ where
     let api = tokio::spawn(api::serve(socket, routes.into(), async {
         let _ = api_stopped.await;
     }));
-    let watchdog = watchdog::start();
+    let lease_thread = RuntimeThread::start("lease");
+    let watchdog = watchdog::start(lease_thread.runtime());
     let mut host = HostContext {
         config,
         options,
@@ -347,6 +349,7 @@ where
         connect,
         units: None,
         watchdog,
+        lease_thread,
     };
     let mut result = host.run(data, control).await;
     if let Err(AgentError::Node(NodeError::Removed { own, .. })) = &result {

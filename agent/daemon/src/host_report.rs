@@ -20,6 +20,7 @@ use crate::api::Service;
 use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::api::handlers::instance::call_server;
 use crate::config::Config;
+use crate::reconciler::pulse::Pulse;
 use crate::volume_status;
 
 mod certificates;
@@ -35,78 +36,115 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the next report waits for the responses to this one. Later responses count with the next report's.
 const RESPONSE_WAIT: Duration = Duration::from_secs(2);
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_READING_TIMEOUT: Duration = Duration::from_secs(15);
 /// A report is incomplete for this long after the agent's start, because probes, fetches and health checks take time to
 /// find a problem again.
 const WARM_UP: Duration = Duration::from_secs(60);
 
-/// The parts of a report that other tasks keep up to date.
-struct Sources {
+/// Sends the report, of which other tasks keep the parts up to date.
+pub struct Reporter {
+    handle: Handle,
+    config: Config,
+    api: Service,
     volumes: watch::Receiver<proto::VolumeReport>,
+    suspension: watch::Receiver<Option<proto::Suspension>>,
     problems: Vec<watch::Receiver<Vec<Problem>>>,
+    clock: ClockCheck,
+    started: Instant,
 }
 
-/// Starts the tasks that observe this host and send its report. The report includes the `problems` of other tasks.
-pub fn spawn<U: Units>(
+/// Starts the tasks that observe this host. The report also includes the `problems` of other tasks.
+pub fn observe<U: Units>(
     handle: &Handle,
     units: &Arc<U>,
     config: &Config,
     api: &Service,
     mut problems: Vec<watch::Receiver<Vec<Problem>>>,
     tasks: &mut JoinSet<()>,
-) {
-    let (of_volumes, volumes) = watch::channel(proto::VolumeReport::default());
+) -> Reporter {
+    let unread = proto::VolumeReport { host: config.name().to_string(), is_complete: Some(false), ..<_>::default() };
+    let (of_volumes, volumes) = watch::channel(unread);
     let of_space = watch::Sender::default();
     let of_watchdog = watch::Sender::default();
     problems.extend([of_space.subscribe(), of_watchdog.subscribe()]);
     tasks.spawn(volume_status::run(handle.clone(), Arc::clone(units), config.clone(), api.clone(), of_volumes));
     tasks.spawn(space::monitor(handle.clone(), Arc::clone(units), config.clone(), of_space));
     tasks.spawn(watchdog::monitor(handle.clone(), config.clone(), of_watchdog));
-    tasks.spawn(run(handle.clone(), config.clone(), api.clone(), Sources { volumes, problems }));
+    Reporter {
+        handle: handle.clone(),
+        config: config.clone(),
+        api: api.clone(),
+        volumes,
+        suspension: api.suspension().subscribe(),
+        problems,
+        clock: ClockCheck::default(),
+        started: Instant::now(),
+    }
 }
 
-async fn run(handle: Handle, config: Config, api: Service, mut sources: Sources) {
-    let host = config.name();
-    let started = Instant::now();
-    let mut suspension = api.suspension().subscribe();
-    let mut clock = ClockCheck::default();
-    let mut sent = proto::VolumeReport::default();
-    let mut calls = JoinSet::new();
-    let mut refresh_at = Instant::now();
-    let mut woken = sources.volumes.changed().await;
-    while woken.is_ok() {
-        let mut report = sources.volumes.borrow_and_update().clone();
-        report.suspension.clone_from(&suspension.borrow_and_update());
+impl Reporter {
+    /// Sends the report whenever it changes or is due. This waits for no disk, so it can report a stalled reconciler.
+    pub async fn send(mut self, pulse: Pulse) {
+        // The first reading of the volumes is missing only if their disk hangs.
+        let _ = tokio::time::timeout(FIRST_READING_TIMEOUT, self.volumes.changed()).await;
+
+        let mut sent = proto::VolumeReport::default();
+        let mut calls = JoinSet::new();
+        let mut refresh_at = Instant::now();
+        loop {
+            let report = self.assemble(&pulse);
+            if report != sent || Instant::now() >= refresh_at {
+                self.publish(&report, &mut calls).await;
+                sent = report;
+                refresh_at = Instant::now() + REFRESH_INTERVAL;
+            }
+
+            let problems = select_all(self.problems.iter_mut().map(|problems| Box::pin(problems.changed())));
+            tokio::select! {
+                changed = self.volumes.changed() => if changed.is_err() { return },
+                Ok(()) = self.suspension.changed() => {}
+                (Ok(()), ..) = problems => {}
+                () = tokio::time::sleep_until(refresh_at.into()) => {}
+            }
+        }
+    }
+
+    fn assemble(&mut self, pulse: &Pulse) -> proto::VolumeReport {
+        let Self { handle, config, api, .. } = self;
+        let host = config.name();
+        let mut report = self.volumes.borrow_and_update().clone();
+        report.suspension.clone_from(&self.suspension.borrow_and_update());
         report.listed_servers = config.servers().iter().map(|server| server.name.to_string()).collect();
-        report.problems.extend(sources.problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
+
+        report.problems.extend(self.problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
         report.problems.extend(handle.certificate().and_then(|status| certificates::of_host(host, status)));
         let web_expiry = api.ports().borrow().certificate_expires;
         report.problems.extend(web_expiry.and_then(|expires| certificates::of_web_ui(host, expires, now())));
-        report.problems.extend(clock.problem(host));
+        report.problems.extend(self.clock.problem(host));
         report.problems.extend(latency::slow_disk(host, &handle.latency().borrow().syncs));
         report.problems.extend(latency::slow_links(host, &handle.latency().borrow().round_trips));
-        if started.elapsed() < WARM_UP {
+
+        // During a stall, the other parts of the report may be outdated.
+        let stall = pulse.problem(host, Instant::now());
+        if stall.is_some() || self.started.elapsed() < WARM_UP {
             report.is_complete = Some(false);
         }
+        report.problems.extend(stall);
         limit_problems(&mut report);
-        if report != sent || Instant::now() >= refresh_at {
-            api.store_own_report(host, report.clone());
-            for server in handle.servers() {
-                calls.spawn(send(handle.clone(), server, report.clone()));
-            }
-            let responses = collect_responses(&mut calls).await;
-            clock.update(&responses.iter().filter_map(|response| response.offset).collect::<Vec<_>>());
-            let round_trips = responses.into_iter().map(|response| (response.server, response.round_trip));
-            handle.latency().send_modify(|latency| latency.round_trips.update(round_trips, Instant::now()));
-            sent = report;
-            refresh_at = Instant::now() + REFRESH_INTERVAL;
+        report
+    }
+
+    /// Sends `report` to all servers, and records what their responses show.
+    async fn publish(&mut self, report: &proto::VolumeReport, calls: &mut JoinSet<Option<Response>>) {
+        self.api.store_own_report(self.config.name(), report.clone());
+        for server in self.handle.servers() {
+            calls.spawn(send(self.handle.clone(), server, report.clone()));
         }
-        let problems = select_all(sources.problems.iter_mut().map(|problems| Box::pin(problems.changed())));
-        tokio::select! {
-            changed = sources.volumes.changed() => woken = changed,
-            Ok(()) = suspension.changed() => {}
-            (Ok(()), ..) = problems => {}
-            () = tokio::time::sleep_until(refresh_at.into()) => {}
-        }
+
+        let responses = collect_responses(calls).await;
+        self.clock.update(&responses.iter().filter_map(|response| response.offset).collect::<Vec<_>>());
+        let round_trips = responses.into_iter().map(|response| (response.server, response.round_trip));
+        self.handle.latency().send_modify(|latency| latency.round_trips.update(round_trips, Instant::now()));
     }
 }
 

@@ -29,6 +29,7 @@ pub mod forced_stops;
 pub mod lease;
 pub mod liveness;
 pub mod manifest_offer;
+pub mod pulse;
 pub mod reboot;
 pub mod relay;
 pub mod saved_files;
@@ -47,7 +48,8 @@ use firewalls::FirewallWait;
 use forced_stops::ForcedStops;
 use lease::HeldLease;
 use liveness::LivenessRestarts;
-use reboot::Reboot;
+use pulse::Pulse;
+use reboot::{Reboot, RebootOrder};
 use relay::RelayLink;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
@@ -90,22 +92,25 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
     }
 }
 
+/// What the reconciler shares with the other tasks of the agent.
+pub struct Parts {
+    pub held: watch::Receiver<HeldLease>,
+    pub order: StartOrder,
+    pub has_departed: HasDeparted,
+    pub forced_stops: ForcedStops,
+    pub liveness: LivenessRestarts,
+    pub relay: RelayLink,
+    pub reboot: Reboot,
+    pub directory: watch::Receiver<Directory>,
+    pub pulse: Pulse,
+}
+
 /// Reconciles this host's units with its placements until the agent stops.
 ///
 /// Changes nothing until this node has applied everything acknowledged before the agent started, because an older state
 /// may lack VMs that legitimately run here.
-pub async fn run<U: Units>(
-    handle: Handle,
-    units: Arc<U>,
-    held: watch::Receiver<HeldLease>,
-    order: StartOrder,
-    has_departed: HasDeparted,
-    forced_stops: ForcedStops,
-    liveness: LivenessRestarts,
-    relay: RelayLink,
-    reboot: Reboot,
-    directory: watch::Receiver<Directory>,
-) {
+pub async fn run<U: Units>(handle: Handle, units: Arc<U>, parts: Parts) {
+    let Parts { held, order, has_departed, forced_stops, liveness, relay, reboot, directory, pulse } = parts;
     loop {
         match handle.barrier().await {
             Ok(()) => break,
@@ -140,6 +145,7 @@ pub async fn run<U: Units>(
         firewalls: FirewallWait::new(directory),
         forced_stops,
         relay: relay.clone(),
+        pulse,
     };
     // A guest may be paused until its relay has the next order.
     tokio::join!(biased; relay.run(), worker.run());
@@ -236,6 +242,7 @@ struct Reconciler<U> {
     firewalls: FirewallWait,
     forced_stops: ForcedStops,
     relay: RelayLink,
+    pulse: Pulse,
 }
 
 impl<U: Units> Reconciler<U> {
@@ -246,6 +253,7 @@ impl<U: Units> Reconciler<U> {
         let mut had_event = true;
         let mut is_scan_due = true;
         loop {
+            self.pulse.beat();
             self.changes.mark_unchanged();
             self.unit_changes.mark_unchanged();
             let armed = self.lease.borrow_and_update().epoch;
@@ -311,6 +319,7 @@ impl<U: Units> Reconciler<U> {
             let wake = if is_scan_due { wake.min(self.volumes.next_scan()) } else { wake };
             had_event = true;
             tokio::select! {
+                () = self.pulse.keep_beating() => {}
                 Some(tried) = changing.join_next() => self.attempts.record(tried.expect("changes do not panic")),
                 () = self.cleanup.drive() => {}
                 Some(_) = reporting.join_next() => {}
@@ -397,7 +406,7 @@ impl<U: Units> Reconciler<U> {
         let node = self.handle.node();
         let known = self.attempts.known();
         let volumes = self.volumes.directories();
-        let read = self.handle.read(|state, _| {
+        let read = self.handle.read(|state, raft_status| {
             self.forced_stops.remove_completed(node, state);
             let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
             actions.append(&mut reconcile::reconcile(node, state, observed, &known));
@@ -406,7 +415,7 @@ impl<U: Units> Reconciler<U> {
             self.firewalls.hold_back(&mut actions, state, node);
             let other = reconcile::report_reception(node, state, observed, &known)
                 .or_else(|| reconcile::report_volumes(node, state, volumes?));
-            let reboots = reconcile::should_reboot(node, state, observed);
+            let reboots = RebootOrder::of(node, state, &raft_status.lagging, observed);
             (actions, reconcile::report(node, state, observed, &known), returns, other, reboots)
         });
         // The read fails if the agent is shutting down.

@@ -65,6 +65,7 @@ problem_codes! {
     ClusterShutdown = "cluster-shutdown", Error;
     RejoinPending = "rejoin-pending", Error;
     ServerLagging = "server-lagging", Error;
+    ReconcilerStalled = "reconciler-stalled", Error;
     ServerDiverged = "server-diverged", Error;
     ServerNotJoined = "server-not-joined", Error;
     ServerNotMember = "server-not-member", Notice;

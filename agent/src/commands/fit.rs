@@ -7,7 +7,7 @@ use blixard_core::command::NodeInfo;
 use blixard_core::driver::Membership;
 use blixard_core::limits;
 use blixard_core::manifest::{Manifest, json_error_text, strip_bom};
-use blixard_core::membership::desired_servers;
+use blixard_core::membership::{Voters, desired_servers};
 use blixard_core::predict::forecast::{Forecast, ForecastError};
 use blixard_core::state::State;
 use blixard_core::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
@@ -119,7 +119,8 @@ fn check(hosts: Vec<(NodeName, NodeRole, NodeInfo)>, manifest: Manifest) -> Resu
     });
     faults.extend(lacks_standby.map(|id| format!("{id}: no host can be the standby of its volumes")));
     let mut waiting = Vec::new();
-    let voters = Vec::from_iter(desired_servers(state, &Membership::default(), |_| false).voting);
+    let nodes = Vec::from_iter(desired_servers(state, &Membership::default(), |_| false).voting);
+    let voters = Voters { nodes, lagging: Vec::new() };
     for loss in survival::check(state, &voters, future.now().into(), Unknowns::as_of(state)).losses {
         let (stranded, others) = loss.outages.split_at(loss.stranded.len());
         let line = |outage: &blixard_proto::api::Outage| format!("losing {}: {}", loss.node, outage.cause);

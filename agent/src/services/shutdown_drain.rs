@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use blixard_core::driver::ACK_TIMEOUT;
 use blixard_core::types::NodeName;
 use blixard_daemon::agent::boot;
 use blixard_daemon::config::Config;
 use blixard_host::run_dir;
 use blixard_proto::api as proto;
 use blixard_proto::problem::ProblemCode;
-use blixard_proto::state::Availability;
+use blixard_proto::state::{Availability, MemberRole};
 use blixard_sys::program::{self, Keep};
 use clap::Args;
 
@@ -24,6 +25,8 @@ use crate::values::duration;
 
 /// Time within which a server that is shutting down becomes unreachable.
 const SHUTDOWN_DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time within which the leader reports a server whose disk does not accept an entry.
+const STALL_DETECTION_TIME: Duration = ACK_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// Timeout for a query of systemd, which is busy during a shutdown. Without its response, the host is not drained.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between drain attempts, which gives another server time to take over.
@@ -63,6 +66,7 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
         }
     };
     // Migrations take turns, and may not converge. What they have not moved in half the time is restarted elsewhere.
+    let drained_since = Instant::now();
     let drained = async {
         match tokio::time::timeout(args.timeout / 2, drain(proto::Live::Auto)).await {
             Ok(drained) => drained,
@@ -81,21 +85,30 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
         }
     }
     let left = args.timeout.saturating_sub(begun.elapsed());
-    if is_rebooting().await && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
+    if is_rebooting().await
+        && tokio::time::timeout(left, await_turn(config.name(), &socket, drained_since)).await.is_err()
+    {
         eprintln!("timed out waiting for other servers to return; rebooting anyway");
     }
     drained?
 }
 
 /// Waits while so many other servers are rebooting that losing this one would cost the cluster its quorum.
-async fn await_turn(name: &NodeName, socket: &Path) {
+/// The drain has written to the log from `drained_since` on.
+async fn await_turn(name: &NodeName, socket: &Path, drained_since: Instant) {
     let left = |by_id| {
         move |status: &proto::StatusReply| {
             blocking_servers(name.as_str(), by_id, status).map_or(WaitState::Done, WaitState::Pending)
         }
     };
     // Without an agent, there is nothing to wait for.
-    let Ok(client) = connect(socket).await else { return };
+    let Ok(mut client) = connect(socket).await else { return };
+    // The election that follows needs the disks of the other servers. In an idle cluster, only the drain has tested them.
+    let status = client.status(proto::StatusRequest::default()).await;
+    if status.is_ok_and(|status| leads_redundant_cluster(name.as_str(), status.get_ref())) {
+        tokio::time::sleep_until((drained_since + STALL_DETECTION_TIME).into()).await;
+    }
+
     let done = |_: &proto::StatusReply| format!("{name} can shut down");
     // Another rebooting server may already be shutting down. One that is still up after this time is also waiting.
     if tokio::time::timeout(
@@ -109,7 +122,12 @@ async fn await_turn(name: &NodeName, socket: &Path) {
     }
 }
 
-/// Describes the servers that this one must wait for, if any: those that are down or about to reboot. With `by_id`, a
+fn leads_redundant_cluster(name: &str, status: &proto::StatusReply) -> bool {
+    let voters = || status.nodes.iter().filter(|node| node.is_voter());
+    voters().count() > 2 && voters().any(|node| node.name == name && node.role() == Some(MemberRole::Leader))
+}
+
+/// Describes the servers that this one must wait for, if any: those that are down, lagging or about to reboot. With `by_id`, a
 /// server that is about to reboot goes first only if its id is lower.
 fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String> {
     if status.problem_details.iter().any(|problem| problem.is(ProblemCode::QuorumLost)) {
@@ -121,7 +139,9 @@ fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Opt
     let goes_first = |node: &&&proto::Node| {
         let is_other = node.id != own.id;
         is_other
-            && (!node.alive || (node.availability() == Some(Availability::Rebooting) && !(by_id && node.id > own.id)))
+            && (!node.alive
+                || node.out_of_sync
+                || (node.availability() == Some(Availability::Rebooting) && !(by_id && node.id > own.id)))
     };
     let first: Vec<_> = servers.iter().filter(goes_first).map(|node| &*node.name).collect();
     let may_be_away = servers.len().saturating_sub(1) / 2;

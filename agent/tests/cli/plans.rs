@@ -202,7 +202,7 @@ async fn plans_name_downtime_volumes_availability_and_the_quorum() {
     assert!(!reboot.to_string().contains("quorum") && !reboot.to_string().contains("minAvailable"), "{reboot:#}");
     let abandoned = format!("the volumes of db-0 on {home} are abandoned");
     let removal = plan(other, &["node", "remove", &home, "--abandon-volumes"]);
-    assert_says(&removal, &[&abandoned, "with empty volumes", "reachable servers: 2 of 2"]);
+    assert_says(&removal, &[&abandoned, "with empty volumes", "working servers: 2 of 2"]);
 
     let mut agents = Vec::from(agents);
     agents.remove(index).stop().await;

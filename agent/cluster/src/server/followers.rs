@@ -1,8 +1,9 @@
-//! Detects lagging servers, which have stopped responding to the leader. Such a host may be otherwise healthy and run
-//! its VMs, but the cluster has one server fewer than it appears to.
+//! Detects lagging servers, which have stopped responding to the leader or acknowledging its entries. Such a host may
+//! be otherwise healthy and run its VMs, but the cluster has one server fewer than it appears to.
 
 use std::collections::BTreeMap;
 
+use blixard_core::driver::PeerDisk;
 use blixard_core::types::{NodeId, RaftId};
 
 use super::{Handle, Server, UNREACHABLE_TICKS};
@@ -38,18 +39,30 @@ impl Server {
         let peers = self.driver.status().peers;
         let heard = &mut self.followers.heard;
         heard.retain(|raft, _| peers.iter().any(|peer| peer.id == *raft));
-        // A new leader gives every follower a full timeout to respond.
-        let unresponsive = |raft: &RaftId| now - *heard.entry(*raft).or_insert(now) >= UNREACHABLE_TICKS;
-        let unresponsive: Vec<_> = peers.into_iter().map(|peer| peer.id).filter(unresponsive).collect();
+
         let directory = self.directory.borrow().clone();
-        let lagging: Vec<_> = unresponsive.into_iter().filter_map(|raft| directory.node_of(raft)).collect();
-        self.handle.lagging.send_replace(lagging);
+        let mut lagging = Vec::new();
+        for peer in peers {
+            // A new leader gives every follower a full timeout to respond.
+            let is_silent = now - *heard.entry(peer.id).or_insert(now) >= UNREACHABLE_TICKS;
+            if is_silent || peer.disk == PeerDisk::Stalled {
+                lagging.extend(directory.node_of(peer.id));
+            }
+        }
+        self.handle.set_lagging(lagging);
     }
 }
 
 impl Handle {
     /// Returns the lagging servers last reported by the leader.
     pub fn lagging(&self) -> Vec<NodeId> {
-        self.lagging.borrow().clone()
+        self.view.read().status.lagging.clone()
+    }
+
+    pub(super) fn set_lagging(&self, lagging: Vec<NodeId>) {
+        // The write lock waits for all readers.
+        if self.lagging() != lagging {
+            self.view.write().status.lagging = lagging;
+        }
     }
 }

@@ -41,8 +41,6 @@ pub struct Handle {
     pub(super) agent: watch::Sender<AgentInfo>,
     /// Upcoming feature level last reported by the leader.
     pub(super) outlook: watch::Sender<Option<PendingUpgrade>>,
-    /// Lagging servers last reported by the leader.
-    pub(super) lagging: watch::Sender<Vec<NodeId>>,
     pub(super) volume_jobs: watch::Sender<VolumeJobs>,
     margins: watch::Sender<Margins>,
     latency: watch::Sender<Latency>,
@@ -76,7 +74,6 @@ impl Handle {
             renewals: watch::Sender::default(),
             agent: watch::Sender::new(AgentInfo { supported_level: common.supported_level, awaited_level: None }),
             outlook: watch::Sender::default(),
-            lagging: watch::Sender::default(),
             volume_jobs: watch::Sender::default(),
             margins: watch::Sender::default(),
             latency: watch::Sender::default(),

@@ -154,7 +154,7 @@ impl Handle {
             passed = self.transport.forward_heartbeats(to, &heartbeats, self.lease_terms().renewal_timeout()) => {
                 let BatchResponse { denials, pending_upgrade: outlook, lagging: straying } = passed?;
                 self.outlook.send_replace(outlook);
-                self.lagging.send_replace(straying);
+                self.set_lagging(straying);
                 Ok((to, denials))
             }
             // Retry with the new leader rather than wait for the call to the old one to time out.

@@ -281,7 +281,8 @@ impl Server {
         let objection = match *command {
             Command::ConfirmDead { node, .. } => lives(node),
             Command::RemoveNode { node, dead, .. } => {
-                let of_servers = membership::check_removal(&view.state, node, &view.status.voters, is_reachable);
+                let is_working = |node| is_reachable(node) && !view.status.lagging.contains(&node);
+                let of_servers = membership::check_removal(&view.state, node, &view.status.voters, is_working);
                 of_servers.map(Reply::Refused).or_else(|| lives(node).filter(|_| dead))
             }
             _ => admission::check_request(&view.state, command, clock).err().map(Box::new).map(Reply::Refusal),

@@ -131,6 +131,7 @@ mod tests {
             term: Term(1),
             voters: BTreeSet::from([1, 2, 3].map(RaftId)),
             learners: BTreeSet::new(),
+            lagging: Vec::new(),
             applied: 3,
         };
         (state, status)

@@ -1,6 +1,7 @@
 //! Lease renewal on every node, and lease expiry on the leader.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use blixard_core::lease::renewal::RESPONSE_WAIT;
 use blixard_core::types::{LeaseTerms, NodeEpoch, NodeId};
@@ -139,6 +140,17 @@ impl Server {
         let view = self.view.read();
         let held = view.state.nodes().values().filter_map(|node| Some(node.lease.arming()?.terms));
         self.driver.set_lease_terms(held.min_by_key(|terms| terms.margin()).unwrap_or_default());
+    }
+
+    /// Keeps a leader whose disk has stalled from giving way while it waits for a lease, because its successor would
+    /// wait from the beginning. One that cannot grant leases yet gives way as usual.
+    pub(super) fn keep_leading_for_failover(&mut self) {
+        let wait = if self.driver.is_stalling() && self.may_decide() {
+            self.grants.overdue_wait(&self.view.read().state, boot_time::now())
+        } else {
+            Duration::ZERO
+        };
+        self.driver.tolerate_stall(wait);
     }
 
     /// Fails over the automatic instances of nodes whose leases have expired. If many nodes are unreachable at once, a

@@ -7,6 +7,7 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use blixard_core::driver::{Driver, Membership};
+use blixard_core::membership::Voters;
 use blixard_core::state::State;
 use blixard_core::types::{NodeId, RaftId, Term};
 
@@ -23,6 +24,8 @@ pub struct RaftStatus {
     pub term: Term,
     pub voters: BTreeSet<RaftId>,
     pub learners: BTreeSet<RaftId>,
+    /// The lagging servers last reported by the leader: those that do not respond to it, or whose disk has stalled.
+    pub lagging: Vec<NodeId>,
     /// Index of the last applied entry.
     pub applied: u64,
 }
@@ -34,7 +37,17 @@ impl RaftStatus {
         let leader = status.soft.leader;
         let term = Term(status.term);
         let leaderless_since = leader.is_none().then(Instant::now);
-        Self { node, raft: Some(raft), leader, leaderless_since, term, voters, learners, applied: status.applied }
+        Self {
+            node,
+            raft: Some(raft),
+            leader,
+            leaderless_since,
+            term,
+            voters,
+            learners,
+            lagging: Vec::new(),
+            applied: status.applied,
+        }
     }
 
     /// Returns the initial status of a worker.
@@ -42,7 +55,17 @@ impl RaftStatus {
         let voters = BTreeSet::new();
         let learners = BTreeSet::new();
         let leaderless_since = Some(Instant::now());
-        Self { node, raft: None, leader: None, leaderless_since, term: Term(0), voters, learners, applied: 0 }
+        Self {
+            node,
+            raft: None,
+            leader: None,
+            leaderless_since,
+            term: Term(0),
+            voters,
+            learners,
+            lagging: Vec::new(),
+            applied: 0,
+        }
     }
 
     pub(crate) fn set_leader(&mut self, leader: Option<RaftId>, term: Term) {
@@ -55,6 +78,12 @@ impl RaftStatus {
     pub(crate) fn set_servers(&mut self, servers: Membership) {
         self.voters = servers.voters;
         self.learners = servers.learners;
+    }
+
+    /// Returns the voting servers.
+    pub fn voters(&self, state: &State) -> Voters {
+        let nodes = self.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0)).collect();
+        Voters { nodes, lagging: self.lagging.clone() }
     }
 
     /// Returns whether a leader is known. A leader steps down without a quorum; the others forget an unreachable one.

@@ -46,7 +46,7 @@ pub enum LeaseError {
 pub struct BatchResponse {
     pub denials: Denials,
     pub pending_upgrade: Option<PendingUpgrade>,
-    /// The lagging servers: those that the leader has not heard from recently.
+    /// The lagging servers: those that do not respond to the leader, or whose disk has stalled.
     pub lagging: Vec<NodeId>,
 }
 

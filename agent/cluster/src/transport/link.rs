@@ -240,7 +240,9 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
             }
         }
     };
-    let channel = lazy_channel(node, &member, reached, shared, gone.clone());
+    // Renewals use this connection, so it must not depend on the threads of whichever caller opens it.
+    let tasks = LinkTasks { tasks: shared.tasks.clone(), gone: gone.clone(), runtime: Some(shared.runtime.clone()) };
+    let channel = channel_on(tasks, node, &member, reached, shared);
     let (queue, waiting) = mpsc::channel(QUEUE_MESSAGES);
     // Every server sends Raft messages, even if it is still replaying its log and its state does not list it as a
     // server yet.
@@ -258,6 +260,7 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
             state: state.clone(),
             inbound: shared.inbound.clone(),
         };
+        let _entered = shared.runtime.enter();
         shared.tasks.spawn(async move {
             tokio::select! {
                 _ = gone.changed() => {}
@@ -277,7 +280,17 @@ pub fn lazy_channel(
     shared: &Shared,
     gone: watch::Receiver<()>,
 ) -> LazyChannel {
-    let endpoint = connect::endpoint(LinkTasks { tasks: shared.tasks.clone(), gone });
+    channel_on(LinkTasks { tasks: shared.tasks.clone(), gone, runtime: None }, node, member, reached, shared)
+}
+
+fn channel_on(
+    tasks: LinkTasks,
+    node: NodeId,
+    member: &Member,
+    reached: impl Fn(&Address) + Clone + Send + Sync + 'static,
+    shared: &Shared,
+) -> LazyChannel {
+    let endpoint = connect::endpoint(tasks);
     let member = member.clone();
     let candidates = shared.address_candidates.clone();
     let own = shared.identity.subscribe();
@@ -304,11 +317,14 @@ pub fn lazy_channel(
 struct LinkTasks {
     tasks: Tasks,
     gone: watch::Receiver<()>,
+    /// Without one, a task runs on the runtime of the caller that opens the connection.
+    runtime: Option<tokio::runtime::Handle>,
 }
 
 impl<F: Future + Send + 'static> hyper::rt::Executor<F> for LinkTasks {
     fn execute(&self, future: F) {
         let mut gone = self.gone.clone();
+        let _entered = self.runtime.as_ref().map(tokio::runtime::Handle::enter);
         self.tasks.spawn(async move {
             tokio::select! {
                 // Nothing is ever sent on this channel.

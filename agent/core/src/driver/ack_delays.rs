@@ -2,16 +2,21 @@
 //! the time of its own disk; for a follower it includes the round trip.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raft::{Raft, StateRole};
 
-use super::EntryCache;
+use super::{EntryCache, TICK};
 
 /// How long a delay is remembered after faster writes, because a busy disk stalls only at times.
 const MEMORY_TICKS: u64 = 3000;
 /// The most that is remembered of a server whose last write was fast. It may have recovered, and the leader's own disk
 /// may never.
 const RECOVERED_DELAY_TICKS: u64 = 100;
+/// A server that is behind and acknowledges nothing for this long has stalled. It could not sync a vote in time to
+/// replace the leader within the default lease.
+pub const ACK_TIMEOUT: Duration = Duration::from_secs(4);
+const ACK_TIMEOUT_TICKS: u64 = ACK_TIMEOUT.as_secs() * 1000 / TICK.subsec_millis() as u64;
 
 #[derive(Default)]
 pub(super) struct AckDelays(BTreeMap<u64, AckDelay>);
@@ -20,6 +25,8 @@ pub(super) struct AckDelays(BTreeMap<u64, AckDelay>);
 struct AckDelay {
     /// The acknowledged index at the last tick.
     matched: u64,
+    /// The ticks since the server last acknowledged anything new; `None` if it has not in this term.
+    ticks_since_ack: Option<u64>,
     pending: Option<PendingAck>,
     last_ticks: u64,
     peak_ticks: u64,
@@ -40,7 +47,9 @@ impl AckDelays {
         }
         let last_index = raft.raft_log.last_index();
         for (id, progress) in raft.prs().iter() {
-            self.0.entry(*id).or_default().tick(progress.matched, last_index, now_tick);
+            // What a server had acknowledged before it was forgotten is not progress.
+            let unknown = || AckDelay { matched: progress.matched, ..AckDelay::default() };
+            self.0.entry(*id).or_insert_with(unknown).tick(progress.matched, last_index, now_tick);
         }
     }
 
@@ -51,6 +60,16 @@ impl AckDelays {
 
     pub(super) fn pending(&self, id: u64) -> Option<PendingAck> {
         self.0.get(&id)?.pending
+    }
+
+    /// Returns whether a server has acknowledged new entries within [`ACK_TIMEOUT`].
+    pub(super) fn is_advancing(&self, id: u64) -> bool {
+        self.0.get(&id).and_then(|delay| delay.ticks_since_ack).is_some_and(|ticks| ticks < ACK_TIMEOUT_TICKS)
+    }
+
+    /// Returns whether a server has been behind for [`ACK_TIMEOUT`], and has acknowledged nothing meanwhile.
+    pub(super) fn has_stalled(&self, id: u64) -> bool {
+        self.pending(id).is_some_and(|pending| pending.age_ticks >= ACK_TIMEOUT_TICKS) && !self.is_advancing(id)
     }
 
     /// Returns the longest recent delay of a server, including that of its pending entry.
@@ -69,6 +88,8 @@ impl AckDelay {
             // The write took less than a tick.
             self.record(0, now_tick);
         }
+        self.ticks_since_ack =
+            if matched > self.matched { Some(0) } else { self.ticks_since_ack.map(|ticks| ticks + 1) };
         self.matched = matched;
         if matched < last_index {
             self.pending.get_or_insert(PendingAck { index: last_index, age_ticks: 0 }).age_ticks += 1;

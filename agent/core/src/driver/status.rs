@@ -45,10 +45,34 @@ pub struct Peer {
     pub matched: u64,
     /// Whether the peer responded within the last election timeout.
     pub recently_active: bool,
-    /// Whether the peer is active, has matched some of the log, and lags by fewer than [`CAUGHT_UP_ENTRIES`].
+    pub disk: PeerDisk,
+    /// Whether the peer is working, has matched some of the log, and lags by fewer than [`CAUGHT_UP_ENTRIES`].
     pub caught_up: bool,
     /// The longest time that the peer has recently taken to acknowledge an entry.
     pub ack_delay_ticks: u64,
+}
+
+/// What a peer's acknowledgements show about its disk. Heartbeats show nothing, because their responses need no write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PeerDisk {
+    /// The peer has all entries, or has recently acknowledged some.
+    Writing,
+    /// The peer has yet to acknowledge the first entry after a quiet period.
+    Unconfirmed,
+    /// The peer is behind, and has acknowledged nothing for [`ACK_TIMEOUT`](super::ACK_TIMEOUT).
+    Stalled,
+}
+
+impl Peer {
+    /// Returns whether the peer is known to count towards a quorum: it responds, and its disk accepts entries.
+    pub fn is_working(&self) -> bool {
+        self.recently_active && self.disk == PeerDisk::Writing
+    }
+
+    /// Returns whether the peer is known not to count towards a quorum.
+    pub fn has_failed(&self) -> bool {
+        !self.recently_active || self.disk == PeerDisk::Stalled
+    }
 }
 
 impl Driver {
@@ -88,11 +112,19 @@ impl Driver {
         let progress = self.raw.raft.prs().get(id).expect("raft tracks every listed peer");
         let lag = self.raw.raft.raft_log.last_index().saturating_sub(progress.matched);
         let recently_active = self.is_recently_active(id);
+        let disk = if lag == 0 || self.ack_delays.is_advancing(id) {
+            PeerDisk::Writing
+        } else if self.ack_delays.has_stalled(id) {
+            PeerDisk::Stalled
+        } else {
+            PeerDisk::Unconfirmed
+        };
         Peer {
             id: RaftId(id),
             matched: progress.matched,
             recently_active,
-            caught_up: recently_active && progress.matched > 0 && lag < CAUGHT_UP_ENTRIES,
+            disk,
+            caught_up: recently_active && disk == PeerDisk::Writing && progress.matched > 0 && lag < CAUGHT_UP_ENTRIES,
             ack_delay_ticks: self.ack_delays.longest_ticks(id),
         }
     }

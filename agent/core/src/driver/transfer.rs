@@ -4,8 +4,9 @@
 //! still syncing its vote would then lack the new entries, and depose the leader without winning the election.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
-use super::{Driver, Peer, ProposeError, Role};
+use super::{Driver, Peer, ProposeError, Role, TICK};
 use crate::types::RaftId;
 
 /// A stalled leader gives way only to servers that are this many times as fast, so that leadership does not circle
@@ -62,6 +63,18 @@ impl Driver {
 
     pub fn transfer(&self) -> Option<Transfer> {
         self.transfer.filter(|transfer| transfer.term == self.term() && self.soft_state().role == Role::Leader)
+    }
+
+    /// Returns whether this server is the leader, and its write has taken so long that it may give way at the next tick.
+    pub fn is_stalling(&self) -> bool {
+        let stall = self.ack_delays.pending(self.settings.id.0);
+        stall.is_some_and(|stall| stall.age_ticks + 1 >= self.settings.stall_timeout_ticks())
+    }
+
+    /// Keeps a stalled leader from giving way until its write has taken `stall`. The caller sets this before each tick
+    /// at which the leader [is stalling](Self::is_stalling).
+    pub fn tolerate_stall(&mut self, stall: Duration) {
+        self.tolerated_stall_ticks = u64::try_from(stall.as_millis() / TICK.as_millis()).unwrap_or(u64::MAX);
     }
 
     /// Begins an orderly stop, in which a leader transfers its leadership. See [`Self::may_stop`].
@@ -127,7 +140,7 @@ impl Driver {
     /// Returns a transfer target if this leader's write has stalled, and much faster servers form a quorum without it.
     fn successor_of_stalled_leader(&self) -> Option<RaftId> {
         let stall = self.ack_delays.pending(self.settings.id.0)?;
-        if stall.age_ticks < self.settings.stall_timeout_ticks() {
+        if stall.age_ticks < self.settings.stall_timeout_ticks().max(self.tolerated_stall_ticks) {
             return None;
         }
         let mut fast = self.other_voters();

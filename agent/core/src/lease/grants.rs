@@ -37,6 +37,7 @@ struct Grant {
     epoch: NodeEpoch,
     /// The time of the last renewal or, before the first one, the time at which the leader saw the node armed.
     at: BootTime,
+    is_renewed: bool,
     /// The epoch is about to end, so it gets no further renewals.
     marked: bool,
 }
@@ -79,7 +80,7 @@ impl Grants {
         if known.is_some_and(|known| known.marked) {
             return Err(RenewalError::Expiring { node, epoch });
         }
-        self.by_node.insert(node, Grant { epoch, at: now, marked: false });
+        self.by_node.insert(node, Grant { epoch, at: now, is_renewed: true, marked: false });
         Ok(())
     }
 
@@ -99,6 +100,23 @@ impl Grants {
             Some(freeze) => vec![freeze],
             None => self.expired(state, now),
         }
+    }
+
+    /// Returns the longest wait that a change of the leader would restart in vain: that of a node that has missed a
+    /// renewal, or has not renewed in this term, and whose epoch this leader is not ending yet. Zero if there is none.
+    ///
+    /// A stalled leader stays that long. Otherwise disks that stall in turn would postpone a failover forever.
+    pub fn overdue_wait(&self, state: &State, now: BootTime) -> Duration {
+        let mut longest = Duration::ZERO;
+        for (node, epoch, Arming { terms, .. }) in open_epochs(state) {
+            let grant = self.by_node.get(&node).filter(|grant| grant.epoch == epoch);
+            let is_ending = grant.is_some_and(|grant| grant.marked);
+            let is_on_time = grant.is_some_and(|grant| grant.is_renewed && now < grant.at.after(2 * terms.renew()));
+            if !is_ending && !is_on_time {
+                longest = longest.max(failover_wait(state, node, *terms));
+            }
+        }
+        longest
     }
 
     /// Returns whether a node's lease has expired, according to this leader's clock and records.
@@ -123,7 +141,7 @@ impl Grants {
             self.frozen_at.filter(|_| awaits_return).map(|at| at.after(RETURN_TIMEOUT)).unwrap_or_default();
         self.by_node.retain(|node, _| state.nodes().contains_key(node));
         for (node, epoch, arming) in open_epochs(state) {
-            let fresh = Grant { epoch, at: now, marked: false };
+            let fresh = Grant { epoch, at: now, is_renewed: false, marked: false };
             let grant = self.by_node.entry(node).or_insert(fresh);
             if grant.epoch != epoch {
                 *grant = fresh;
@@ -177,7 +195,7 @@ impl Grants {
             let seconds = left.as_millis().div_ceil(1000);
             return Some(format!("{name} may still hold a lease and run its instances; try again in {seconds} s"));
         }
-        self.by_node.insert(node, Grant { epoch, at, marked: true });
+        self.by_node.insert(node, Grant { epoch, at, is_renewed: false, marked: true });
         None
     }
 }
@@ -289,6 +307,19 @@ mod tests {
         assert_eq!(grants.grant(&fixture.state, node, NodeEpoch(2), at(12)), Ok(()));
         fixture.decide(fence(1, 1));
         assert_eq!(grant(&mut grants, &fixture, 1, 13), Err(RenewalError::Ended { node: NodeId(1), epoch }));
+    }
+
+    #[test]
+    fn a_wait_is_overdue_from_a_missed_renewal_until_the_epoch_is_ending() {
+        let (fixture, mut grants) = armed_nodes(1);
+        let overdue = |grants: &Grants, seconds| grants.overdue_wait(&fixture.state, at(seconds));
+        let wait = LeaseTerms::DEFAULT.wait();
+        grants.expired(&fixture.state, at(10));
+        assert_eq!(overdue(&grants, 10), wait, "the node may have died under an earlier leader");
+        grant(&mut grants, &fixture, 1, 11).unwrap();
+        assert_eq!([14, 15].map(|seconds| overdue(&grants, seconds)), [Duration::ZERO, wait]);
+        assert_eq!(grants.expired(&fixture.state, at(11 + WAIT)), [fence(1, 1)]);
+        assert_eq!(overdue(&grants, 11 + WAIT), Duration::ZERO);
     }
 
     #[test]

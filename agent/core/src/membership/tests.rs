@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::command::{Command, InstancePhase, ManifestOrigin, Reply};
-use crate::driver::{Peer, Role, SoftState};
+use crate::driver::{Peer, PeerDisk, Role, SoftState};
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, manifest, new_node, vm};
 use crate::types::ClusterEpoch;
@@ -15,6 +15,7 @@ fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Status {
         id: *id,
         matched: 9,
         recently_active: true,
+        disk: PeerDisk::Writing,
         caught_up: caught_up.contains(&id.0),
         ack_delay_ticks: 0,
     };
@@ -287,6 +288,26 @@ fn a_node_is_forgotten_once_it_runs_nothing_and_is_no_server() {
     assert_eq!(gone_of(&[1, 2], &[]), [NodeId(3)]);
     assert_eq!(gone_of(&[1, 2, 3], &[]), []);
     assert_eq!(gone_of(&[1, 2], &[3]), []);
+}
+
+#[test]
+fn a_voter_is_removed_only_once_the_disks_of_the_others_are_known_to_work() {
+    let state = without(2);
+    for (disk, is_removed) in [(PeerDisk::Writing, true), (PeerDisk::Unconfirmed, false), (PeerDisk::Stalled, false)] {
+        let mut status = status(&[1, 2, 3], &[], &[2, 3]);
+        status.peers[1].disk = disk;
+        let removal = MembershipStep::Change(MembershipChange::Remove(RaftId(2)));
+        assert_eq!(next_step(&state, RaftId(1), &status, |_| false), is_removed.then_some(removal), "{disk:?}");
+    }
+}
+
+#[test]
+fn a_lagging_server_does_not_count_towards_the_quorum() {
+    let state = Fixture::of_nodes(3).state;
+    let healthy = Voters { nodes: [1, 2, 3].map(NodeId).into(), lagging: Vec::new() };
+    let one_lags = Voters { lagging: vec![NodeId(3)], ..healthy.clone() };
+    let needed = |voters: &Voters| [1, 2, 3].map(|node| voters.is_needed(&state, NodeId(node)));
+    assert_eq!((needed(&healthy), needed(&one_lags)), ([false; 3], [true, true, false]));
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! One simulation run: a phase of faults chosen by the seed, then a recovery phase in which all VMs must start.
+//! One simulation run: a phase of faults chosen by the seed, then a recovery phase in which all VMs must start, and
+//! finally one fault of the servers' disks.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,7 @@ use blixard_testkit::sim::network::Network;
 use super::cluster::Declared;
 use super::host::{Host, UnitName};
 use super::mutations::Mutation;
+use super::stalls;
 use super::world::{Backup, HostId, MILLISECOND, SECOND, World};
 
 /// Duration of the fault phase.
@@ -51,6 +53,11 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
         repair(&mut world);
     }
     heal_and_converge(&mut world);
+    if world.random.percent(50) {
+        stalls::fail_over_while_disks_stall_in_turn(&mut world);
+    } else {
+        stalls::reboot_while_a_followers_disk_hangs(&mut world);
+    }
     world
 }
 
@@ -96,6 +103,9 @@ fn inject_fault(world: &mut World) {
     let time = if world.random.percent(60) { short } else { long };
     if is_on && world.random.percent(15) {
         world.host(id).taps.paused_until = now + long;
+    }
+    if world.random.percent(10) {
+        world.host(id).disk_stalled_until = now + time;
     }
     match world.random.below(100) {
         0..14 => world.isolate(id),

@@ -39,6 +39,8 @@ pub struct Host {
     pub units: BTreeMap<UnitName, Unit>,
     /// A process neither exits nor freezes before this time.
     pub stuck_until: Time,
+    /// Until when the writes of its server wait.
+    pub disk_stalled_until: Time,
     /// Automatic instances write to shared storage, where their writes arrive even while they are frozen.
     pub has_shared_storage: bool,
     pub watchdog: HardwareWatchdog,
@@ -218,6 +220,7 @@ impl Host {
             installed: BTreeMap::new(),
             units: BTreeMap::new(),
             stuck_until: 0,
+            disk_stalled_until: 0,
             has_shared_storage: false,
             watchdog: HardwareWatchdog::default(),
             disk,

@@ -34,6 +34,9 @@ blixard_testkit::counters! {
         pub resumed: u64,
         /// The times that a kernel has got the floating address.
         pub addresses: u64,
+        /// Failovers during which the servers' disks stalled in turn, and reboots requested beside a hung follower.
+        pub stalled_failovers: u64,
+        pub hung_followers: u64,
     }
 }
 

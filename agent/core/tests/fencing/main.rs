@@ -12,4 +12,5 @@ mod mutations;
 mod rules;
 mod seeds;
 mod server;
+mod stalls;
 mod world;

@@ -110,6 +110,10 @@ pub enum Mutation {
     HoldsAddressInAnyEpoch,
     /// A host without a lease reports the release of an address.
     ReleasesAddressUnarmed,
+    /// A leader whose disk stalls gives way although it is waiting for a lease, as in version 0.4.0.
+    GivesWayDuringFailover,
+    /// A server that responds to heartbeats counts as working, as in version 0.4.0.
+    TrustsHeartbeats,
 }
 
 impl Mutation {

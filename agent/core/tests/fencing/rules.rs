@@ -14,6 +14,7 @@ mod floating;
 mod recovery;
 mod restart;
 mod stale;
+mod stalls;
 mod suspension;
 
 /// The worker that initially runs the instance, and the worker that it moves to.

@@ -17,6 +17,7 @@ fn run_shard(part: u64) {
             [all.resets, all.hung, all.frozen, all.confirmed, all.emptied, all.stopped, all.recovered, all.restored];
         each.iter().all(|(count, least)| count / seeds >= *least)
             && some.iter().chain([&all.resumed]).all(|count| *count >= seeds / 5)
+            && [all.stalled_failovers, all.hung_followers].iter().all(|count| *count >= seeds / 10)
     });
 }
 

@@ -1,13 +1,15 @@
 //! A simulated server: the driver, the replicated state and the leader's in-memory state.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::driver::{
-    Committed, Content, MembershipChange, Message, Position, ReadId, Recovered, Role, Settings,
+    self, Committed, Content, MembershipChange, Message, Peer, PeerDisk, Position, ReadId, Recovered, Role, Settings,
 };
 use blixard_core::lease::{Grants, Liveness};
 use blixard_core::membership::{self, MembershipStep};
+use blixard_core::schedule::maintenance::reboots;
 use blixard_core::schedule::schedule;
 use blixard_core::state::{Arming, State};
 use blixard_core::types::{BootTime, ClusterEpoch, NodeEpoch, NodeId, RaftId, Term, Timestamp};
@@ -81,8 +83,10 @@ pub struct Server {
     pub mutation: Mutation,
     pub replica: Replica,
     pub state: State,
-    /// The WAL never fails, has no latency and is never compacted. The Raft simulation covers all that.
+    /// The WAL never fails and is never compacted. The Raft simulation covers that.
     log: Image,
+    /// While set, writes to the WAL are queued. Otherwise they take no time.
+    pub is_stalled: bool,
     reads: BTreeMap<ReadId, Waiting>,
     pub grants: Grants,
     liveness: Liveness,
@@ -119,6 +123,7 @@ impl Server {
             ),
             state: epoch_start.state.clone(),
             log,
+            is_stalled: false,
             reads: BTreeMap::new(),
             grants: Grants::default(),
             liveness: Liveness::default(),
@@ -151,11 +156,41 @@ impl Server {
 
     pub fn tick(&mut self, now: BootTime) {
         self.ticks += 1;
+        self.keep_leading_for_failover(now);
         self.replica.driver.tick();
         self.begin_to_lead(now);
         if self.is_caught_up_leader() && self.ticks.is_multiple_of(CHECK_INTERVAL_TICKS) {
             self.lead(now);
         }
+    }
+
+    fn keep_leading_for_failover(&mut self, now: BootTime) {
+        let waits = self.is_caught_up_leader() && self.mutation != Mutation::GivesWayDuringFailover;
+        let wait = if waits && self.replica.driver.is_stalling() {
+            self.grants.overdue_wait(&self.state, now)
+        } else {
+            Duration::ZERO
+        };
+        // The simulated ticks are longer than the driver assumes.
+        let slowdown = u128::from(TICK) / driver::TICK.as_micros();
+        self.replica.driver.tolerate_stall(wait / u32::try_from(slowdown).expect("the factor is small"));
+    }
+
+    /// Returns the other servers that this leader knows to be up to date and working.
+    fn caught_up_servers(&self) -> Vec<NodeId> {
+        let counts = |peer: &Peer| match self.mutation {
+            Mutation::TrustsHeartbeats => peer.recently_active,
+            _ => peer.caught_up,
+        };
+        let peers = self.replica.driver.status().peers.into_iter().filter(counts);
+        peers.filter_map(|peer| Some(self.state.node_of_raft(peer.id)?.0)).collect()
+    }
+
+    /// Returns the servers whose disk this leader reports as stalled.
+    pub fn lagging(&self) -> Vec<NodeId> {
+        let has_stalled = |peer: &Peer| peer.disk == PeerDisk::Stalled && self.mutation != Mutation::TrustsHeartbeats;
+        let peers = self.replica.driver.status().peers.into_iter().filter(has_stalled);
+        peers.filter_map(|peer| Some(self.state.node_of_raft(peer.id)?.0)).collect()
     }
 
     fn begin_to_lead(&mut self, now: BootTime) {
@@ -187,7 +222,17 @@ impl Server {
         decisions
             .extend(membership::removable_nodes(state, &status.membership).map(|node| Command::ForgetNode { node }));
         decisions.append(&mut self.lease_decisions(now));
-        decisions.extend(schedule(&self.state, Timestamp(now.0 / 1_000_000)));
+        let at = Timestamp(now.0 / 1_000_000);
+        if self.state.rolling_reboot().is_some() {
+            let caught_up = self.caught_up_servers();
+            decisions.extend(reboots::next(
+                &self.state,
+                self.node,
+                |node| node == self.node || caught_up.contains(&node),
+                at,
+            ));
+        }
+        decisions.extend(schedule(&self.state, at));
         for decision in decisions {
             self.decide(decision, now);
         }
@@ -309,7 +354,7 @@ impl Server {
 
     /// Processes all pending batches.
     pub fn process_batches(&mut self, now: BootTime) -> Output {
-        let mut output = Output::default();
+        let mut output = Output { messages: self.persist(), ..Output::default() };
         while let Some(batch) = self.replica.next_batch() {
             assert!(self.replica.installing.is_none(), "no log is ever cut");
             output.messages.extend(batch.send);
@@ -318,7 +363,7 @@ impl Server {
                 // Without this write, the server would use the earlier voters after a crash.
                 self.replica.record_commit();
             }
-            output.messages.extend(self.replica.persist(&mut self.log));
+            output.messages.extend(self.persist());
             for (read, index) in batch.reads {
                 match self.reads.remove(&read) {
                     Some(Waiting::Heartbeat { from, request, node, epoch }) => {
@@ -332,6 +377,10 @@ impl Server {
             }
         }
         output
+    }
+
+    fn persist(&mut self) -> Vec<Message> {
+        if self.is_stalled { Vec::new() } else { self.replica.persist(&mut self.log) }
     }
 
     /// Applies committed entries, and returns whether the membership changed.

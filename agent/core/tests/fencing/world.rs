@@ -421,16 +421,16 @@ impl World {
 
     /// Returns whether every member holds a lease.
     pub fn all_are_armed(&self) -> bool {
-        let fences = || self.hosts.values().filter_map(|host| Some((host, host.fence.as_ref()?.fence.stage())));
-        self.truth.nodes().iter().all(|(id, member)| {
-            let is_held = |(host, stage): (&Host, Stage)| match stage {
-                Stage::Armed { epoch, deadline: Some(deadline), .. } => {
-                    host.node == *id && epoch == member.lease.epoch && host.clock.read(self.now) < deadline
-                }
-                _ => false,
-            };
-            member.lease.arming().is_some() && fences().any(is_held)
-        })
+        let is_armed = |node: &NodeId| self.hosts.values().any(|host| host.node == *node && self.holds_lease(host));
+        self.truth.nodes().keys().all(is_armed)
+    }
+
+    /// Returns whether a host's fence has an unexpired lease of its node's current epoch.
+    pub fn holds_lease(&self, host: &Host) -> bool {
+        let Some(member) = self.truth.nodes().get(&host.node) else { return false };
+        let stage = host.fence.as_ref().map(|process| process.fence.stage());
+        let Some(Stage::Armed { epoch, deadline: Some(deadline), .. }) = stage else { return false };
+        member.lease.arming().is_some() && epoch == member.lease.epoch && host.clock.read(self.now) < deadline
     }
 
     /// Formats the state of all hosts for a failure message.

@@ -210,7 +210,7 @@ impl Host {
         }
         let skips_check =
             || !checks_quorum && state.is_reboot_requested(node) && state.is_empty(node) && self.guests.is_empty();
-        if reconcile::should_reboot(node, state, &observed) || skips_check() {
+        if reconcile::should_reboot(node, state, &[], &observed) || skips_check() {
             return AgentStep::Reboot;
         }
         // As on a real host, the report describes the units from before the actions.

@@ -70,7 +70,7 @@ impl World {
             self.checker
                 .require(is_explained, Invariant::Progress, || format!("{id} waits for {wait:?}: {instance:?}"));
         }
-        let wait = reboots::wait(state, clock);
+        let wait = reboots::wait(state, &[], clock);
         let is_explained = state.rolling_reboot().is_none_or(|reboots| reboots.halted.is_some())
             || matches!(wait, Some(RebootWait::Removal(_)));
         self.checker.require(is_explained, Invariant::Progress, || format!("the rolling reboot waits for {wait:?}"));

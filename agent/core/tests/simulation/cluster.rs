@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
-use blixard_core::driver::{MembershipChange, Position, Status};
+use blixard_core::driver::{MembershipChange, PeerDisk, Position, Status};
 use blixard_core::lease::Liveness;
 use blixard_core::manifest::Manifest;
 use blixard_core::membership::{self, MembershipStep};
@@ -121,7 +121,10 @@ pub struct Removal {
 pub fn lead(server: &mut Server, dead: &BTreeSet<NodeId>) -> Option<Removal> {
     let mut status = server.status();
     if server.mutation == Mutation::RemovesWithoutQuorum {
-        status.peers.iter_mut().for_each(|peer| peer.recently_active = true);
+        for peer in &mut status.peers {
+            peer.recently_active = true;
+            peer.disk = PeerDisk::Writing;
+        }
     }
     let own = server.id;
     let member = server.member;

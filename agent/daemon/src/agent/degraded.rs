@@ -36,7 +36,7 @@ pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiv
     let dir = &config.raft_dir();
     let reason = blixard_sys::error_chain(error);
     notify(&[NotifyState::Status(&reason)]);
-    let _fed = watchdog::start();
+    let _fed = watchdog::start(&tokio::runtime::Handle::current());
     let (stage, stages) = watch::channel(Stage::Failed(reason.clone()));
     let naming_guests = async {
         let run_dir = RunDir::new(run_dir);

@@ -30,6 +30,7 @@ use super::role::{HostContext, LeaseLink};
 use super::{AgentError, runner_inventory, uplinks};
 use crate::api::PortStatus;
 use crate::reconciler::lease::HeldLease;
+use crate::reconciler::pulse::Pulse;
 use crate::reconciler::reboot::Reboot;
 use crate::reconciler::relay::RelayLink;
 use crate::reconciler::start_order::StartOrder;
@@ -44,7 +45,7 @@ const FENCE_RESETS_SINCE: Level = Level(7);
 const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn start_reconciler<U: Units, F>(
-    HostContext { config, secrets, api, notifier, manifest_problems, .. }: &HostContext<U, F>,
+    HostContext { config, secrets, api, notifier, manifest_problems, lease_thread, .. }: &HostContext<U, F>,
     handle: &Handle,
     units: Arc<U>,
     LeaseLink { held, registered }: LeaseLink,
@@ -109,7 +110,9 @@ pub fn start_reconciler<U: Units, F>(
         uplink_problems,
         manifest_problems.subscribe(),
     ];
-    host_report::spawn(handle, &units, config, api, problems, tasks);
+    let pulse = Pulse::default();
+    let report = host_report::observe(handle, &units, config, api, problems, tasks);
+    tasks.spawn_on(report.send(pulse.clone()), lease_thread.runtime());
     tasks.spawn(usage::record(handle.clone(), config.clone()));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
     let checked = readable.clone();
@@ -183,20 +186,20 @@ pub fn start_reconciler<U: Units, F>(
         };
         #[cfg(feature = "next-level")]
         let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
+        let shared = reconciler::Parts {
+            held: holds,
+            order,
+            has_departed,
+            forced_stops,
+            liveness,
+            relay,
+            reboot,
+            directory,
+            pulse,
+        };
         tokio::join!(
             reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
-            reconciler::run(
-                own.clone(),
-                units,
-                holds,
-                order,
-                has_departed,
-                forced_stops,
-                liveness,
-                relay,
-                reboot,
-                directory
-            ),
+            reconciler::run(own.clone(), units, shared),
             failed_disks,
             again
         );

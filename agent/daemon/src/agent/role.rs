@@ -25,12 +25,12 @@ use tokio::task::JoinSet;
 
 use super::api_certificate::ApiCertificate;
 use super::certificate_renewal::{self, Renewer};
-use super::consensus_thread::ConsensusThread;
 use super::data::{Data, Replica};
 use super::inbound::InboundHandler;
 use super::local_instances::LocalInstances;
 use super::peer_store::PeerStore;
 use super::registration::start_reconciler;
+use super::runtime_thread::RuntimeThread;
 use super::{AgentError, AgentOptions, Control, boot, left_out, notify, stop, wait_for_stop};
 use crate::api::{self, Stage};
 use crate::config::Config;
@@ -66,6 +66,7 @@ pub struct HostContext<U, F> {
     pub units: Option<Arc<U>>,
     /// The node whose liveness feeds the systemd watchdog.
     pub watchdog: watch::Sender<Option<Handle>>,
+    pub lease_thread: RuntimeThread,
 }
 
 impl<U, F, C> HostContext<U, F>
@@ -126,7 +127,7 @@ where
             secrets: secrets.clone(),
             clock: options.clock,
         };
-        let servers = ConsensusThread::start();
+        let servers = RuntimeThread::start("servers");
         let transport = servers.run(Transport::start(settings, inbound.clone(), directories.clone())).await;
         let transport = Arc::new(transport.map_err(AgentError::Transport)?);
         // Signal readiness now, so that dependent units do not wait for other hosts.
@@ -351,8 +352,9 @@ where
     async fn start_lease_renewal(&self, handle: &Handle, tasks: &mut JoinSet<()>) -> LeaseLink {
         let (registered, is_registered) = watch::channel(false);
         let machine = self.options.machine.as_ref().map(|machine| Hash::of(machine.as_str().as_bytes()));
-        let held = lease::spawn_renewer(handle.clone(), &self.config, machine, is_registered, tasks).await;
-        tasks.spawn(suspension::show(held.clone(), self.api.clone()));
+        let (renewer, held) = LeaseRenewer::new(handle.clone(), &self.config, machine, is_registered).await;
+        tasks.spawn_on(renewer.run(), self.lease_thread.runtime());
+        tasks.spawn_on(suspension::show(held.clone(), self.api.clone()), self.lease_thread.runtime());
         tasks.spawn(suspension::report(held.clone(), handle.clone()));
         LeaseLink { held, registered }
     }

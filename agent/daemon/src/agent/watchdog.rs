@@ -9,11 +9,11 @@ use tokio::sync::watch;
 /// The node whose liveness is checked; `None` while the agent waits for other hosts.
 type MonitoredNode = Option<Handle>;
 
-/// Feeds systemd's watchdog, if the unit has one, until the returned sender is dropped.
-pub fn start() -> watch::Sender<MonitoredNode> {
+/// Feeds systemd's watchdog from `runtime`, if the unit has one, until the returned sender is dropped.
+pub fn start(runtime: &tokio::runtime::Handle) -> watch::Sender<MonitoredNode> {
     let (sender, mut receiver) = watch::channel(None::<Handle>);
     if let Some(limit) = sd_notify::watchdog_enabled() {
-        tokio::spawn(async move {
+        runtime.spawn(async move {
             let mut beats = tokio::time::interval((limit / 3).max(Duration::from_millis(100)));
             loop {
                 tokio::select! {

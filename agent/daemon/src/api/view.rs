@@ -68,7 +68,7 @@ pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
         held: manifests::pending(state),
         rollouts,
         services,
-        reboots: maintenance::reboots(state, clock),
+        reboots: maintenance::reboots(state, &raft_status.lagging, clock),
         shutdown: shutdown::phase(state).map(|phase| phase.to_string()).unwrap_or_default(),
         ..proto::StatusReply::default()
     };

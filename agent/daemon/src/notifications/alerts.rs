@@ -111,6 +111,7 @@ fn class(code: ProblemCode) -> Class {
         Code::FailoverWithoutHost
         | Code::FailoverFrozen
         | Code::ServerLagging
+        | Code::ReconcilerStalled
         | Code::InstancePending
         | Code::InstanceUnknown
         | Code::InstancesSuspended

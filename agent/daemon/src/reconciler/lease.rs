@@ -42,37 +42,8 @@ pub struct HeldLease {
     pub is_idle: bool,
 }
 
-/// Spawns lease renewal in `tasks` and returns a receiver for the lease state.
-///
-/// `machine` is the hash of this machine's id, if it has one. The fence is armed only after this boot is registered,
-/// because registering a new boot ends the previous epoch.
-pub async fn spawn_renewer(
-    handle: Handle,
-    config: &Config,
-    machine: Option<Hash>,
-    is_registered: watch::Receiver<bool>,
-    tasks: &mut JoinSet<()>,
-) -> watch::Receiver<HeldLease> {
-    let run_dir = config.node.run_dir.clone();
-    let limit_seconds = config.fence.max_suspend_seconds;
-    let mut known = HeldLease {
-        no_fence: None,
-        epoch: None,
-        fence: level(&run_dir).await.unwrap_or(Level::OLDEST),
-        policy: suspension::policy(limit_seconds, &RunDir::new(&run_dir)),
-        suspension: None,
-        is_idle: false,
-    };
-    known.update(status(&run_dir).await.as_ref(), boot_time::now());
-    let (held, holds) = watch::channel(known);
-    let requests = JoinSet::new();
-    let renewer =
-        LeaseRenewer { handle, run_dir, machine, is_registered, held, limit_seconds, sent_limit: None, requests };
-    tasks.spawn(renewer.run());
-    holds
-}
-
-struct LeaseRenewer {
+/// Maintains the lease. It never waits for a disk: its only files are in the run directory.
+pub struct LeaseRenewer {
     handle: Handle,
     run_dir: PathBuf,
     machine: Option<Hash>,
@@ -96,7 +67,34 @@ struct Renewal {
 }
 
 impl LeaseRenewer {
-    async fn run(mut self) {
+    /// Returns a renewer, and a receiver for the lease state.
+    ///
+    /// `machine` is the hash of this machine's id, if it has one. The fence is armed only after this boot is
+    /// registered, because registering a new boot ends the previous epoch.
+    pub async fn new(
+        handle: Handle,
+        config: &Config,
+        machine: Option<Hash>,
+        is_registered: watch::Receiver<bool>,
+    ) -> (Self, watch::Receiver<HeldLease>) {
+        let run_dir = config.node.run_dir.clone();
+        let limit_seconds = config.fence.max_suspend_seconds;
+        let mut known = HeldLease {
+            no_fence: None,
+            epoch: None,
+            fence: level(&run_dir).await.unwrap_or(Level::OLDEST),
+            policy: suspension::policy(limit_seconds, &RunDir::new(&run_dir)),
+            suspension: None,
+            is_idle: false,
+        };
+        known.update(status(&run_dir).await.as_ref(), boot_time::now());
+
+        let (held, holds) = watch::channel(known);
+        let requests = JoinSet::new();
+        (Self { handle, run_dir, machine, is_registered, held, limit_seconds, sent_limit: None, requests }, holds)
+    }
+
+    pub async fn run(mut self) {
         let mut last_warning: Option<String> = None;
         loop {
             let delay = match self.step().await {

@@ -2,28 +2,56 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_core::reconcile::should_reboot;
+use blixard_core::state::State;
+use blixard_core::types::NodeId;
+use blixard_core::unit::Observed;
+
 use crate::volume_jobs::JobDir;
 
 /// How long a reboot waits for backups. Those of instances that have left need seconds to pass to their new hosts.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
-const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The least time between two requests, in case systemd refuses one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
+/// What the cluster wants of this host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RebootOrder {
+    None,
+    /// Only a lagging server is in the way. Nothing notifies of its recovery.
+    AfterRecovery,
+    Now,
+}
+
+impl RebootOrder {
+    pub fn of(node: NodeId, state: &State, lagging: &[NodeId], observed: &Observed) -> Self {
+        if should_reboot(node, state, lagging, observed) {
+            Self::Now
+        } else if should_reboot(node, state, &[], observed) {
+            Self::AfterRecovery
+        } else {
+            Self::None
+        }
+    }
+}
+
 pub struct Reboot {
     jobs: JobDir,
+    order: RebootOrder,
     ordered_at: Option<Instant>,
     requested_at: Option<Instant>,
 }
 
 impl Reboot {
     pub const fn new(jobs: JobDir) -> Self {
-        Self { jobs, ordered_at: None, requested_at: None }
+        Self { jobs, order: RebootOrder::None, ordered_at: None, requested_at: None }
     }
 
     /// Returns whether to request the reboot now, and assumes that the caller does.
-    pub(super) fn is_due(&mut self, is_ordered: bool, now: Instant) -> bool {
-        self.ordered_at = is_ordered.then(|| self.ordered_at.unwrap_or(now));
+    pub(super) fn is_due(&mut self, order: RebootOrder, now: Instant) -> bool {
+        self.order = order;
+        self.ordered_at = (order == RebootOrder::Now).then(|| self.ordered_at.unwrap_or(now));
         let Some(ordered_at) = self.ordered_at else { return false };
         let awaits_backups = now < ordered_at + HANDOVER_TIMEOUT
             && self.jobs.all().iter().any(|observed| observed.unfinished_backup().is_some());
@@ -36,7 +64,7 @@ impl Reboot {
 
     /// Returns when to decide again, if an order has not led to a request yet.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        (self.ordered_at > self.requested_at).then(|| now + HANDOVER_POLL_INTERVAL)
+        (self.order == RebootOrder::AfterRecovery || self.ordered_at > self.requested_at).then(|| now + POLL_INTERVAL)
     }
 }
 
@@ -62,10 +90,12 @@ mod tests {
         let now = Instant::now();
         let [mut handed_over, mut stuck] = [(); 2].map(|()| Reboot::new(jobs.clone()));
         set_backup(JobState::Queued);
-        assert!(!handed_over.is_due(true, now) && handed_over.next_deadline(now).is_some());
-        assert_eq!([now, now + HANDOVER_TIMEOUT].map(|at| stuck.is_due(true, at)), [false, true]);
+        assert!(!handed_over.is_due(RebootOrder::Now, now) && handed_over.next_deadline(now).is_some());
+        assert_eq!([now, now + HANDOVER_TIMEOUT].map(|at| stuck.is_due(RebootOrder::Now, at)), [false, true]);
         set_backup(JobState::Cancelled);
-        assert_eq!([false, true, true].map(|is_ordered| handed_over.is_due(is_ordered, now)), [false, true, false]);
+        let orders = [RebootOrder::None, RebootOrder::Now, RebootOrder::Now];
+        assert_eq!(orders.map(|order| handed_over.is_due(order, now)), [false, true, false]);
         assert_eq!(handed_over.next_deadline(now), None);
+        assert!(!handed_over.is_due(RebootOrder::AfterRecovery, now) && handed_over.next_deadline(now).is_some());
     }
 }

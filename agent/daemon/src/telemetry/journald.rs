@@ -4,7 +4,11 @@
 use std::fmt::{self, Write as _};
 use std::io;
 use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use rustix::net::SendFlags;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
@@ -12,17 +16,46 @@ use tracing_subscriber::layer::{Context, Layer};
 const SOCKET: &str = "/run/systemd/journal/socket";
 /// Maximum length of a field value. The kernel rejects datagrams larger than the socket buffer.
 const MAX_VALUE_BYTES: usize = 32 << 10;
+/// How long a message waits for a journald that has fallen behind. journald may be waiting for its disk, and no thread
+/// of the agent must wait with it.
+const SEND_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Writes each event to journald.
-pub struct Journald(UnixDatagram);
+pub struct Journald {
+    socket: UnixDatagram,
+    /// The number of messages since the last one that journald accepted. While it is not zero, no message waits.
+    dropped: AtomicU64,
+}
 
 impl Journald {
     /// # Errors
     /// Fails if journald's socket is unavailable.
     pub fn open() -> io::Result<Self> {
+        Self::connect(Path::new(SOCKET))
+    }
+
+    fn connect(path: &Path) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
-        socket.connect(SOCKET)?;
-        Ok(Self(socket))
+        socket.connect(path)?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+        Ok(Self { socket, dropped: AtomicU64::new(0) })
+    }
+
+    /// Sends an entry, after a notice of those that were dropped before it.
+    fn send(&self, entry: &[u8]) {
+        let dropped = self.dropped.load(Ordering::Relaxed);
+        if dropped > 0 {
+            let message = "journald did not accept some messages".to_owned();
+            let notice = Entry { message, fields: vec![("count", dropped.to_string())] }.encode(Level::WARN);
+            if rustix::net::send(&self.socket, &notice, SendFlags::DONTWAIT).is_err() {
+                self.dropped.fetch_add(1, Ordering::Relaxed);
+                return;
+            }
+            self.dropped.store(0, Ordering::Relaxed);
+        }
+        if self.socket.send(entry).is_err() {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -30,8 +63,7 @@ impl<S: Subscriber> Layer<S> for Journald {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut entry = Entry::default();
         event.record(&mut entry);
-        // There is nowhere to report a failure to log.
-        let _ = self.0.send(&entry.encode(*event.metadata().level()));
+        self.send(&entry.encode(*event.metadata().level()));
     }
 }
 
@@ -111,6 +143,27 @@ mod tests {
             counted("no\nroom"),
         ];
         assert_eq!(String::from_utf8_lossy(&entry), String::from_utf8_lossy(&expected.concat()));
+    }
+
+    #[test]
+    fn a_journald_that_reads_nothing_blocks_no_message_and_is_told_how_many_it_has_missed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("socket");
+        let daemon = UnixDatagram::bind(&path).unwrap();
+        let journald = Journald::connect(&path).unwrap();
+        let sent = 10_000;
+        (0..sent).for_each(|_| journald.send(b"early"));
+
+        daemon.set_nonblocking(true).unwrap();
+        let receive = || {
+            let mut buffer = [0; 200];
+            daemon.recv(&mut buffer).ok().map(|size| String::from_utf8_lossy(&buffer[..size]).into_owned())
+        };
+        let received = std::iter::from_fn(receive).count();
+        journald.send(b"late");
+        let notice = receive().unwrap();
+        assert!(notice.contains(&format!("did not accept some messages count={}\n", sent - received)), "{notice}");
+        assert_eq!(receive().unwrap(), "late");
     }
 
     #[test]

@@ -43,7 +43,9 @@ def assert_no_suspension():
 
 
 with subtest("each host runs an automatic VM"):
-    disks = {host: Disk(host, DATA_DIR) for host in servers}
+    disks = {host: Disk(host, DATA_DIR) for host in machines}
+    config = delta.root / "etc/blixard/config.toml"
+    config.write_text(config.read_text().replace("cpus = 2", "cpus = 8"))
     prepare_slow_syncs(machines)
     for host in machines:
         host.binds.append((example("ask_fence"), "/usr/local/bin/ask-fence"))
@@ -69,6 +71,23 @@ with subtest("a leader whose disk hangs gives way, and its worker follows anothe
         create_on(delta, "late")
         assert metric(stalled, "wal_sync_pending_seconds") > 2
     assert wait_for_cluster(machines, servers=3)["leader"] != stalled.name
+    assert_no_suspension()
+
+with subtest("a worker and a follower whose disks hang keep their leases, and the leader does not reboot meanwhile"):
+    lead_from(alpha, servers)
+    alpha.succeed("blixard task run --memory 32 --wait -- /bin/sh -c true", timeout=MAX_WAIT)
+    with disks[delta].frozen(), disks[gamma].frozen():
+        # Each start waits for the disk on a thread of the agent.
+        for _ in range(3):
+            run_task(alpha, "/bin/sh -c true")
+        assert "gamma" in wait_for_problem(alpha, "server-lagging")["message"]
+        wait_for_problem(alpha, "redundancy-lost")
+        assert "gamma" in alpha.fail("blixard node remove beta --yes 2>&1")
+        alpha.succeed("blixard node reboot alpha --yes")
+        wait_for("the reason", lambda: status(alpha)["reboots"], lambda seen: "gamma is not following" in seen["reason"])
+        assert "delta" in wait_for_problem(alpha, "reconciler-stalled")["message"]
+        alpha.succeed("blixard rollout end")
+    wait_for_cluster(machines, servers=3)
     assert_no_suspension()
 
 with subtest("a server that is cut off from only the leader keeps its lease, and a fast third server takes over"):

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::super::*;
 use crate::command::{Command, ManifestOrigin, Reply};
-use crate::driver::{Peer, Role, SoftState};
+use crate::driver::{Peer, PeerDisk, Role, SoftState};
 use crate::state::tests::{Fixture, manifest};
 
 /// Maximum number of nodes that join.
@@ -136,6 +136,7 @@ impl Model {
             id: *id,
             matched: 9,
             recently_active: !self.is_away(*id),
+            disk: PeerDisk::Writing,
             caught_up: self.caught_up.contains(id) && !self.is_away(*id),
             ack_delay_ticks: 0,
         };

@@ -6,6 +6,7 @@
 
 use super::budget::{Readiness, readiness};
 use crate::command::{Command, Downtime};
+use crate::membership::is_working_server;
 use crate::schedule::Clock;
 use crate::state::{Node, State};
 use crate::types::{Availability, InstanceId, NodeId};
@@ -44,10 +45,10 @@ pub fn next(
     step(state, Some(leader), is_caught_up, clock.into())?.ok()
 }
 
-/// Returns what the rolling reboot is waiting for. Lagging servers, which only the leader knows, are ignored.
+/// Returns what the rolling reboot is waiting for. `lagging` has the servers that the leader reports as such.
 #[must_use]
-pub fn wait(state: &State, clock: Clock) -> Option<RebootWait> {
-    step(state, None, |_| true, clock)?.err()
+pub fn wait(state: &State, lagging: &[NodeId], clock: Clock) -> Option<RebootWait> {
+    step(state, None, |server| is_working_server(state, lagging, server), clock)?.err()
 }
 
 fn step(
@@ -59,7 +60,7 @@ fn step(
     let reboots = state.rolling_reboot().filter(|reboots| reboots.halted.is_none() && state.shutdown().is_none())?;
     let elapsed_ms = clock.elapsed_ms(reboots.since);
     if let Some(node) = reboots.current {
-        return Some(follow(state, node, elapsed_ms));
+        return Some(follow(state, node, is_caught_up, elapsed_ms));
     }
     let is_missing = |server: &NodeId| !is_up(state, *server) || !is_caught_up(*server);
     if let Some(server) = state.servers().map(|(id, _)| *id).find(is_missing) {
@@ -78,7 +79,12 @@ fn step(
 }
 
 /// Returns the decision to halt because of the selected host, or what that host is waiting for.
-fn follow(state: &State, node: NodeId, elapsed_ms: u64) -> Result<Command, RebootWait> {
+fn follow(
+    state: &State,
+    node: NodeId,
+    is_working: impl Fn(NodeId) -> bool,
+    elapsed_ms: u64,
+) -> Result<Command, RebootWait> {
     let halt = |what: &str| Ok(Command::HaltReboots { why: Some(format!("{} {what}", state.name_of(node))) });
     if !state.is_evacuating(node) {
         return halt("was uncordoned before it rebooted");
@@ -92,7 +98,7 @@ fn follow(state: &State, node: NodeId, elapsed_ms: u64) -> Result<Command, Reboo
     if elapsed_ms >= REBOOT_TIMEOUT_MS {
         return halt(&format!("did not finish rebooting within {} minutes", REBOOT_TIMEOUT_MS / 60_000));
     }
-    Err(match quorum_blocker(state, node) {
+    Err(match quorum_blocker(state, node, is_working) {
         _ if !state.is_alive(node) => RebootWait::Boot(node),
         _ if !state.is_empty(node) || state.is_handing_over(node) => RebootWait::Drain(node),
         Some(server) => RebootWait::Server(server),
@@ -104,10 +110,11 @@ fn follow(state: &State, node: NodeId, elapsed_ms: u64) -> Result<Command, Reboo
 ///
 /// With one or two servers, every reboot of a server stops the cluster. The plan of the rolling reboot says so.
 #[must_use]
-pub fn quorum_blocker(state: &State, node: NodeId) -> Option<NodeId> {
+pub fn quorum_blocker(state: &State, node: NodeId, is_working: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     state.nodes().get(&node)?.raft?;
     let may_be_down = (state.servers().count() - 1) / 2;
-    let mut down = state.servers().map(|(id, _)| *id).filter(|server| *server != node && !is_up(state, *server));
+    let others = state.servers().map(|(id, _)| *id).filter(|server| *server != node);
+    let mut down = others.filter(|server| !is_up(state, *server) || !is_working(*server));
     down.nth(may_be_down.saturating_sub(1))
 }
 

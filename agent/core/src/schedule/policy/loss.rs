@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use super::preemption;
 use crate::lease::is_frozen_without;
+use crate::membership::Voters;
 use crate::schedule::Clock;
 use crate::schedule::maintenance::budget::Budget;
 use crate::schedule::placement::capacity::Room;
@@ -46,12 +47,6 @@ pub enum Outage {
     Frozen,
     /// It would have a node, but nothing is placed until the members of an earlier cluster epoch have returned.
     AbsentHosts,
-}
-
-/// Returns whether the quorum is lost with the nodes that `is_gone`. `voters` are the voting servers.
-pub fn breaks_quorum(state: &State, voters: &[NodeId], is_gone: impl Fn(NodeId) -> bool) -> bool {
-    let left = voters.iter().filter(|node| !is_gone(**node) && state.is_alive(**node));
-    voters.iter().any(|node| is_gone(*node)) && left.count() <= voters.len() / 2
 }
 
 impl Outage {
@@ -117,10 +112,7 @@ impl<'a> LossEstimator<'a> {
             return LossEstimator::new(&state, self.clock).estimate(gone);
         }
         let mut loss = estimate(&mut self.search, gone, self.clock);
-        let keeps_quorum = || {
-            let servers: Vec<_> = state.servers().map(|(node, _)| *node).collect();
-            !breaks_quorum(state, &servers, |node| node == gone)
-        };
+        let keeps_quorum = || !Voters::assumed(state).breaks_quorum(state, |node| node == gone);
         let wait = if !self.is_far_from_freeze && is_frozen_without(state, |node| node == gone) && keeps_quorum() {
             Outage::Frozen
         } else if !state.absent().is_empty() {

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use super::loss::{self, Outage, breaks_quorum};
+use super::loss::{self, Outage};
 use crate::command::{Command, SchedulingDecision};
+use crate::membership::Voters;
 use crate::schedule::Clock;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::anchors;
@@ -127,9 +128,9 @@ impl Reserve {
         // The node that has deferred an instance before is the most likely to do so again.
         let suspect = deferring_node(state, &batch[0].0).filter(|_| self.checked.is_none());
         let checked = self.checked.take();
-        let servers: Vec<_> = state.servers().map(|(node, _)| *node).collect();
+        let servers = Voters::assumed(state);
         // An instance that was deferred is not admitted merely because a server is rebooting.
-        let awaits_servers = servers.len() > 2 && deferring_node(state, &batch[0].0).is_some();
+        let awaits_servers = servers.nodes.len() > 2 && deferring_node(state, &batch[0].0).is_some();
         let remaining = state.nodes().keys().copied().filter(|node| Some(*node) > checked);
         // Selecting the batch may have used up the budget, and each slice must make progress.
         let budget = budget.max(search.examined.saturating_add(MAX_BATCH));
@@ -137,7 +138,7 @@ impl Reserve {
             suspect.map(|node| (node, false)).into_iter().chain(remaining.map(|node| (node, true)))
         {
             // Nothing fails over without a quorum, so a reserve would protect nothing.
-            if !awaits_servers && breaks_quorum(state, &servers, |other| other == node) {
+            if !awaits_servers && servers.breaks_quorum(state, |other| other == node) {
                 continue;
             }
             search.examined += 1 + batch.len() / 8;

@@ -295,7 +295,7 @@ fn rebooting(availability: Availability) -> Fixture {
 }
 
 fn reboots_now(fixture: &Fixture) -> bool {
-    should_reboot(NodeId(2), &fixture.state, &Observed::default())
+    should_reboot(NodeId(2), &fixture.state, &[], &Observed::default())
 }
 
 #[test]
@@ -303,7 +303,10 @@ fn a_server_checks_the_quorum_just_before_it_reboots() {
     let mut fixture = rebooting(Availability::Active);
     fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: false });
     assert!(!reboots_now(&fixture));
-    assert_eq!(reboots::wait(&fixture.state, fixture.later().into()), Some(reboots::RebootWait::Server(NodeId(3))));
+    assert_eq!(
+        reboots::wait(&fixture.state, &[], fixture.later().into()),
+        Some(reboots::RebootWait::Server(NodeId(3)))
+    );
     fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: true });
     assert!(reboots_now(&fixture));
     set(&mut fixture, 3, Availability::Rebooting);

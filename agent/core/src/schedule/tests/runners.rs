@@ -359,7 +359,7 @@ fn reboot_third_host(while_down: impl FnOnce(&mut Fixture)) -> Fixture {
     }
     fixture.index += 60;
     fixture.propose(booted);
-    assert_eq!(reboots::wait(&fixture.state, fixture.now().into()), Some(reboots::RebootWait::Boot(NodeId(3))));
+    assert_eq!(reboots::wait(&fixture.state, &[], fixture.now().into()), Some(reboots::RebootWait::Boot(NodeId(3))));
     fixture
 }
 
@@ -367,7 +367,7 @@ fn reboot_third_host(while_down: impl FnOnce(&mut Fixture)) -> Fixture {
 fn a_rolling_reboot_waits_until_the_previous_host_can_take_automatic_instances() {
     let mut fixture = reboot_third_host(|fixture| fixture.lose_node(3));
     fixture.arm(3);
-    assert_eq!(reboots::wait(&fixture.state, fixture.now().into()), None);
+    assert_eq!(reboots::wait(&fixture.state, &[], fixture.now().into()), None);
 }
 
 #[test]
@@ -421,7 +421,7 @@ fn a_primary_reboots_only_once_its_standby_has_sealed_the_copy() {
     let reboots = |fixture: &Fixture| {
         let on_worker = fixture.state.assignment(NodeId(1), fixture.index).state().unwrap();
         assert_eq!(on_worker.is_handing_over(NodeId(1)), fixture.state.is_handing_over(NodeId(1)));
-        crate::reconcile::should_reboot(NodeId(1), &fixture.state, &crate::unit::Observed::default())
+        crate::reconcile::should_reboot(NodeId(1), &fixture.state, &[], &crate::unit::Observed::default())
     };
     assert!(!reboots(&fixture), "the standby may yet find that its copy is not complete");
     fixture.report_copy(2, crate::replication::CopyReport::Sealed);

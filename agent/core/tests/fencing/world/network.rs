@@ -90,7 +90,9 @@ impl World {
     pub(super) fn process_batches(&mut self, id: HostId) {
         let at = self.time_on(id);
         let epoch = self.hosts[&id].epoch();
+        let is_stalled = self.now < self.hosts[&id].disk_stalled_until;
         let Some(server) = self.server(id) else { return };
+        server.is_stalled = is_stalled;
         let output = server.process_batches(at);
         let forwards = std::mem::take(&mut server.forwards);
         self.note_applied(epoch, &output);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
 use blixard_core::limits;
-use blixard_core::schedule::{LossEstimate, LossEstimator, breaks_quorum};
+use blixard_core::schedule::{LossEstimate, LossEstimator};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
@@ -43,10 +43,10 @@ impl Service {
     pub(crate) async fn predict_losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
         check_size(limits::NAME, "node", name.len())?;
         let is_named = |state: &State, node| name.is_empty() || state.nodes()[&node].name.as_str() == name;
-        let voters = self.read(survival::voters)?;
+        let voters = self.read(|state, raft_status| raft_status.voters(state))?;
         let mut losses = Vec::new();
         let add = |state: &State, gone, estimate: LossEstimate| {
-            let ends_quorum = breaks_quorum(state, &voters, |node| node == gone);
+            let ends_quorum = voters.breaks_quorum(state, |node| node == gone);
             let mut unknowns = Unknowns::as_of(state);
             estimate.moved.iter().for_each(|(id, node)| unknowns.add_start(state, id, *node));
             losses.push(proto::Loss {
@@ -64,8 +64,7 @@ impl Service {
 pub(crate) async fn check_survival(handle: &Handle, cache: &SurvivalCache) -> Result<proto::Survival, Status> {
     let check = recent_check(handle, cache).await?;
     let found = proto::Survival { losses: check.losses.clone(), unknown: check.unknown.clone() };
-    let survival =
-        handle.read(|state, raft_status| survival::with_quorum(state, &survival::voters(state, raft_status), found));
+    let survival = handle.read(|state, raft_status| survival::with_quorum(state, &raft_status.voters(state), found));
     survival.map_err(|error| to_status(&error))
 }
 

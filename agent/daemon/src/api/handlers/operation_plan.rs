@@ -9,7 +9,7 @@ use std::sync::Arc;
 use blixard_cluster::server::{RaftStatus, now};
 use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
-use blixard_core::membership::check_removal;
+use blixard_core::membership::{check_removal, is_working_server};
 use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_core::refusal::{Refusal, RefusalReason};
 use blixard_core::schedule::maintenance::admission::check_request;
@@ -161,7 +161,8 @@ fn rehearse(copy: &mut State, raft_status: &RaftStatus, command: Command) -> Res
     }
     // The leader makes this check before it proposes the command.
     if let Command::RemoveNode { node, .. } = command
-        && let Some(why) = check_removal(copy, node, &raft_status.voters, |other| copy.is_alive(other))
+        && let Some(why) =
+            check_removal(copy, node, &raft_status.voters, |other| is_working_server(copy, &raft_status.lagging, other))
     {
         return Err(refusal_status(RefusalReason::Text(&why)));
     }

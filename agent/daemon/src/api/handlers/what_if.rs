@@ -7,7 +7,7 @@ use blixard_core::command::{ImageDigests, NodeInfo};
 use blixard_core::limits;
 use blixard_core::manifest::Manifest;
 use blixard_core::predict::forecast::{Drain, Forecast, ForecastError, drain_plan};
-use blixard_core::schedule::{Relocation, breaks_quorum, rebalance};
+use blixard_core::schedule::{Relocation, rebalance};
 use blixard_core::state::State;
 use blixard_core::types::{NodeName, NodeRole, Resources};
 use blixard_host::runner::Runner;
@@ -71,7 +71,7 @@ pub(super) fn read_images(state: &State, manifest: &Manifest) -> (ImageDigests, 
 
 fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<proto::WhatIfReply, Status> {
     let mut future = forecast_of(state, raft_status);
-    let mut voters = survival::voters(state, raft_status);
+    let mut voters = raft_status.voters(state);
     let mut is_frozen = false;
     let mut unchecked_needs = BTreeSet::new();
     let mut uncompared = None;
@@ -80,7 +80,7 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
         Change::Lose(proto::HostNames { names }) => {
             check_size(limits::DECLARED_HOSTS, "lose", names.len())?;
             let lost = names.iter().map(|name| node_named(state, &parse(name)?)).collect::<Result<BTreeSet<_>, _>>()?;
-            if breaks_quorum(state, &voters, |node| lost.contains(&node)) {
+            if voters.breaks_quorum(state, |node| lost.contains(&node)) {
                 let mut plan = forecast::without_quorum(state, |node| lost.contains(&node));
                 floating_moves::add_to_plan(&mut plan, state, state, |address| {
                     let holder = state.holders()[&address];
@@ -101,7 +101,7 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
         Change::Add(host) => {
             let name: NodeName = parse(&host.name)?;
             future.add(&name, NodeRole::Auto, new_host(state, host)?).map_err(failure)?;
-            voters = future.state().servers().map(|(node, _)| *node).collect();
+            voters.nodes = future.state().servers().map(|(node, _)| *node).collect();
         }
         Change::Apply(manifest) => {
             let manifest = parse_manifest(&manifest.json)?;

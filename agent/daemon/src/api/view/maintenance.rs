@@ -128,9 +128,12 @@ pub fn pending_reboot(state: &State, node: NodeId) -> Option<Problem> {
 }
 
 /// Returns the progress of a rolling reboot.
-pub fn reboots(state: &State, clock: Clock) -> Option<proto::Reboots> {
+pub fn reboots(state: &State, lagging: &[NodeId], clock: Clock) -> Option<proto::Reboots> {
     let reboots = state.rolling_reboot()?;
-    let wait = reboots::wait(state, clock).and_then(|wait| match wait {
+    let wait = reboots::wait(state, lagging, clock).and_then(|wait| match wait {
+        RebootWait::Server(node) if state.is_alive(node) && lagging.contains(&node) => {
+            Some(format!("server {} is not following the leader", state.name_of(node)))
+        }
         RebootWait::Server(node) if state.is_alive(node) => {
             Some(format!("server {} is shutting down", state.name_of(node)))
         }

@@ -26,7 +26,7 @@ mod copies;
 mod migrations;
 mod quorum;
 
-use quorum::Voters;
+use quorum::Quorum;
 
 const MOVE: &str = "move";
 const START: &str = "start";
@@ -51,7 +51,7 @@ pub fn of_command(
     drains: Drains,
 ) -> Result<OperationPlan, Status> {
     let state = start.state();
-    let voters = Voters::new(state, raft_status);
+    let quorum = Quorum::new(state, raft_status);
     let mut planner = Planner {
         state,
         plan: OperationPlan::default(),
@@ -83,7 +83,7 @@ pub fn of_command(
             }
             if availability.is_draining() {
                 planner.drain(node, availability);
-                planner.plan.warnings.extend(voters.shutdown_warning(node));
+                planner.plan.warnings.extend(quorum.shutdown_warning(node));
             }
             if availability == Availability::Draining && drains.moves_volumes {
                 planner.leave_idle_volumes(node);
@@ -96,11 +96,11 @@ pub fn of_command(
         Command::BeginReboots { ref nodes, .. } => {
             let hosts = reboot_order(state, raft_status, nodes);
             planner.reboot(&hosts);
-            planner.plan.warnings.extend(voters.reboot_warnings(&hosts));
+            planner.plan.warnings.extend(quorum.reboot_warnings(&hosts));
         }
         Command::RemoveNode { node, dead, abandon_volumes, .. } => {
             planner.remove_node(node, dead, abandon_volumes);
-            planner.plan.warnings.extend(voters.removal_warning(node));
+            planner.plan.warnings.extend(quorum.removal_warning(node));
         }
         Command::ConfirmDead { node, abandon_volumes } => planner.confirm_dead(node, abandon_volumes),
         Command::Move { ref instance, to, abandon_volumes, .. } => planner.move_instance(instance, to, abandon_volumes),

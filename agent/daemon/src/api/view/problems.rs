@@ -42,13 +42,10 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
 }
 
 fn servers(state: &State, raft_status: &RaftStatus) -> Servers {
-    let members = raft_status.voters.iter().filter_map(|raft| state.node_of_raft(*raft));
+    let voters = raft_status.voters(state);
+    let failed = voters.nodes.len() - voters.working(state).count();
     let voting = raft_status.voters.len();
-    Servers {
-        voting,
-        reachable: voting - members.filter(|(node, _)| !state.is_alive(*node)).count(),
-        listed: state.cluster().map_or(0, |cluster| cluster.listed_servers),
-    }
+    Servers { voting, working: voting - failed, listed: state.cluster().map_or(0, |cluster| cluster.listed_servers) }
 }
 
 /// Returns a problem for each of removal, reboot and registration that `node` has yet to complete.

@@ -7,15 +7,15 @@ use blixard_proto::problem::{ProblemCode, Subject};
 #[derive(Clone, Copy)]
 pub struct Servers {
     pub voting: usize,
-    /// The voting servers that are reachable.
-    pub reachable: usize,
+    /// The voting servers that count towards the quorum.
+    pub working: usize,
     /// The servers that were listed when the cluster was bootstrapped.
     pub listed: usize,
 }
 
 /// Returns a problem if the loss of one server would stop the cluster: an error if the cluster should survive that, and
 /// a notice if its layout cannot.
-pub fn problem(Servers { voting, reachable, listed }: Servers) -> Option<Problem> {
+pub fn problem(Servers { voting, working, listed }: Servers) -> Option<Problem> {
     const ADD_SERVERS: &str = "for redundancy, run three servers: add hosts that are not workers, with cluster.servers \
                                at 3 or 5";
     const TWO_SERVERS: &str = "the loss of either of the 2 servers would stop the cluster";
@@ -25,10 +25,10 @@ pub fn problem(Servers { voting, reachable, listed }: Servers) -> Option<Problem
             (ProblemCode::RedundancyLost, TWO_SERVERS.to_owned(), "add another host, or make one of the two a worker")
         }
         2 => (ProblemCode::NoRedundancy, TWO_SERVERS.to_owned(), ADD_SERVERS),
-        3.. if reachable == voting / 2 + 1 => (
+        3.. if working == voting / 2 + 1 => (
             ProblemCode::RedundancyLost,
-            format!("only {reachable} of {voting} servers are reachable: the loss of one more would stop the cluster"),
-            "start or replace the unreachable servers before you stop another",
+            format!("only {working} of {voting} servers are working: the loss of one more would stop the cluster"),
+            "start, repair or replace the other servers before you stop another",
         ),
         _ => return None,
     };
@@ -43,7 +43,7 @@ mod tests {
     fn lost_redundancy_is_an_error_and_a_layout_without_any_is_a_notice() {
         let notice = Some(("no-redundancy", "notice"));
         let error = Some(("redundancy-lost", "error"));
-        for (voting, reachable, listed, expected) in [
+        for (voting, working, listed, expected) in [
             (1, 1, 1, notice),
             (2, 2, 2, notice),
             (2, 2, 3, error),
@@ -52,9 +52,9 @@ mod tests {
             (5, 4, 5, None),
             (5, 3, 5, error),
         ] {
-            let found = problem(Servers { voting, reachable, listed });
+            let found = problem(Servers { voting, working, listed });
             let found = found.as_ref().map(|problem| (&*problem.code, &*problem.severity));
-            assert_eq!(found, expected, "{reachable} of {voting} servers, {listed} listed");
+            assert_eq!(found, expected, "{working} of {voting} servers, {listed} listed");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Whether the cluster survives the loss of each host.
 
-use blixard_cluster::server::RaftStatus;
-use blixard_core::schedule::{Clock, LossEstimate, LossEstimator, Outage, breaks_quorum};
+use blixard_core::membership::Voters;
+use blixard_core::schedule::{Clock, LossEstimate, LossEstimator, Outage};
 use blixard_core::state::State;
 use blixard_core::types::NodeId;
 use blixard_proto::api::{self as proto, Problem};
@@ -50,7 +50,7 @@ fn code(outage: &Outage) -> &'static str {
 }
 
 /// Returns the survival of a cluster with these voting servers. It examines all instances at once.
-pub fn check(state: &State, voters: &[NodeId], clock: Clock, mut unknowns: Unknowns) -> proto::Survival {
+pub fn check(state: &State, voters: &Voters, clock: Clock, mut unknowns: Unknowns) -> proto::Survival {
     let mut estimator = LossEstimator::new(state, clock);
     let mut losses = Vec::new();
     for node in state.alive_nodes() {
@@ -67,15 +67,11 @@ pub fn harm(state: &State, node: NodeId, estimate: &LossEstimate) -> Option<prot
     (!is_survived).then(|| proto::Loss { moved: Vec::new(), ..loss(state, node, estimate) })
 }
 
-pub fn voters(state: &State, raft_status: &RaftStatus) -> Vec<NodeId> {
-    raft_status.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0)).collect()
-}
-
 /// Adds the losses that end the quorum, and sorts all by host.
-pub fn with_quorum(state: &State, voters: &[NodeId], survival: proto::Survival) -> proto::Survival {
+pub fn with_quorum(state: &State, voters: &Voters, survival: proto::Survival) -> proto::Survival {
     let proto::Survival { mut losses, unknown } = survival;
-    let is_needed = |voter: &&NodeId| state.is_alive(**voter) && breaks_quorum(state, voters, |node| node == **voter);
-    for node in voters.iter().filter(is_needed).map(|voter| state.name_of(*voter)) {
+    let needed = voters.nodes.iter().filter(|voter| voters.is_needed(state, **voter));
+    for node in needed.map(|voter| state.name_of(*voter)) {
         match losses.iter_mut().find(|loss| loss.node == node) {
             Some(loss) => loss.ends_quorum = true,
             None => losses.push(proto::Loss { node, ends_quorum: true, ..proto::Loss::default() }),

@@ -27,6 +27,7 @@ fn scrape() -> String {
         term: Term(1),
         voters: BTreeSet::from([RaftId(1)]),
         learners: BTreeSet::new(),
+        lagging: Vec::new(),
         applied: 1,
     };
     let lease = Some(Margin { left: Duration::ZERO, usual: Duration::ZERO });

@@ -326,7 +326,7 @@ fn a_migration_and_its_rolling_reboot_wait_for_a_backup_that_makes_progress() {
         let found = failure(&fixture.state, &id(DB), migration, clock, Some(jobs.as_slice()));
         assert_eq!(found, (!waits).then_some(Failure::TimedOut), "{instance}, {idle_ms}");
     }
-    assert_eq!(reboots::wait(&fixture.state, clock), Some(reboots::RebootWait::Drain(NodeId(1))));
+    assert_eq!(reboots::wait(&fixture.state, &[], clock), Some(reboots::RebootWait::Drain(NodeId(1))));
 }
 
 #[test]

@@ -174,7 +174,7 @@ fn a_rolling_reboot_neither_times_out_nor_reboots_while_volumes_are_copied() {
     fixture.index += 3_600;
     let next_steps = |fixture: &Fixture| {
         let decision = reboots::next(&fixture.state, NodeId(3), |_| true, fixture.later());
-        (decision, should_reboot(node, &fixture.state, &Observed::default()))
+        (decision, should_reboot(node, &fixture.state, &[], &Observed::default()))
     };
     assert_eq!(next_steps(&fixture), (None, false));
     fixture.report_copy(1, CopyReport::InSync);

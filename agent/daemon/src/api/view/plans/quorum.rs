@@ -1,25 +1,23 @@
 //! Warnings about operations that take the quorum away or leave no server to spare.
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::schedule::breaks_quorum;
+use blixard_core::membership::Voters;
 use blixard_core::state::State;
 use blixard_core::types::NodeId;
-
-use crate::api::view::survival;
 
 /// What the loss of the quorum means to a user.
 const EFFECT: &str = "without it, the cluster accepts no changes and VMs with automatic failover are suspended or killed; \
      a replicated VM whose standby is down cannot write";
 
-/// The voting servers.
-pub struct Voters<'a> {
+/// The voting servers of a state.
+pub struct Quorum<'a> {
     state: &'a State,
-    nodes: Vec<NodeId>,
+    voters: Voters,
 }
 
-impl<'a> Voters<'a> {
+impl<'a> Quorum<'a> {
     pub fn new(state: &'a State, raft_status: &RaftStatus) -> Self {
-        Self { state, nodes: survival::voters(state, raft_status) }
+        Self { state, voters: raft_status.voters(state) }
     }
 
     /// Warns if the quorum needs a host that is drained, which is usually done in order to shut it down.
@@ -30,36 +28,43 @@ impl<'a> Voters<'a> {
     }
 
     pub fn reboot_warnings(&self, hosts: &[NodeId]) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for &node in &self.voters.nodes {
+            let name = self.name(node);
+            if !self.state.is_alive(node) {
+                warnings.push(format!("server {name} is unreachable: no host reboots until it returns or is removed"));
+            } else if self.voters.lagging.contains(&node) {
+                warnings.push(format!("server {name} is not following the leader: no host reboots until it does"));
+            }
+        }
+
         let needed: Vec<_> = hosts.iter().filter(|node| self.is_needed(**node)).map(|node| self.name(*node)).collect();
-        let quorum = (!needed.is_empty())
-            .then(|| format!("rebooting {} takes the quorum away ({}); {EFFECT}", needed.join(" or "), self.count()));
-        let unreachable = self.nodes.iter().filter(|node| !self.state.is_alive(**node)).map(|node| {
-            format!("server {} is unreachable: no host reboots until it returns or is removed", self.name(*node))
-        });
-        unreachable.chain(quorum).collect()
+        if !needed.is_empty() {
+            let needed = needed.join(" or ");
+            warnings.push(format!("rebooting {needed} takes the quorum away ({}); {EFFECT}", self.count()));
+        }
+        warnings
     }
 
     /// Warns if a removal leaves no server to spare. One that leaves no quorum is refused.
     pub fn removal_warning(&self, node: NodeId) -> Option<String> {
-        let left = self.nodes.len().checked_sub(1)?;
-        let reachable = self.nodes.iter().filter(|other| **other != node && self.state.is_alive(**other)).count();
-        (self.nodes.contains(&node) && reachable == left / 2 + 1).then(|| {
+        let left = self.voters.nodes.len().checked_sub(1)?;
+        let working = self.voters.working(self.state).filter(|other| *other != node).count();
+        (self.voters.nodes.contains(&node) && working == left / 2 + 1).then(|| {
             format!(
-                "without {}, the loss of one more server takes the quorum away (reachable servers: {reachable} of \
+                "without {}, the loss of one more server takes the quorum away (working servers: {working} of \
                  {left}), unless another host becomes a server",
                 self.name(node)
             )
         })
     }
 
-    /// Returns whether the other servers have no quorum without `node`.
     fn is_needed(&self, node: NodeId) -> bool {
-        self.state.is_alive(node) && breaks_quorum(self.state, &self.nodes, |other| other == node)
+        self.voters.is_needed(self.state, node)
     }
 
     fn count(&self) -> String {
-        let reachable = self.nodes.iter().filter(|node| self.state.is_alive(**node)).count();
-        format!("reachable servers: {reachable} of {}", self.nodes.len())
+        format!("working servers: {} of {}", self.voters.working(self.state).count(), self.voters.nodes.len())
     }
 
     fn name(&self, node: NodeId) -> String {
