@@ -2,7 +2,7 @@
 
 use blixard_core::command::Command;
 use blixard_core::reconcile::should_reboot;
-use blixard_core::types::NodeId;
+use blixard_core::types::{Availability, NodeId};
 use blixard_core::unit::Observed;
 
 use super::world::{HostId, MILLISECOND, SECOND, World};
@@ -14,7 +14,7 @@ pub fn fail_over_while_disks_stall_in_turn(world: &mut World) {
     let Some(dead) = world.random.one_of(&workers) else { return };
     let node = world.hosts[&dead].node;
     let terms = world.truth.nodes()[&node].lease.arming().expect("all hosts are armed").terms;
-    world.power_off(dead, None);
+    world.retire(dead);
     world.facts.counts.stalled_failovers += 1;
 
     let deadline = world.now + 3 * u64::try_from(terms.wait().as_micros()).expect("the wait is short");
@@ -64,10 +64,14 @@ fn is_reboot_due(world: &mut World, id: HostId, node: NodeId) -> bool {
     should_reboot(node, &server.state, &server.lagging(), &Observed::default())
 }
 
-/// Returns the hosts of the voters, once the last faults have ended, if there are three and no other servers.
+/// Waits until the last faults have ended. Returns the hosts of the voters, if there are three and no other servers.
 fn three_voters(world: &mut World) -> Option<Vec<HostId>> {
     world.run_for(16 * SECOND);
-    world.until("healthy cluster", |world| world.is_settled() && world.all_are_armed() && world.leader().is_some());
+    // A delayed request may have admitted a host or begun a reboot since the recovery.
+    let is_active = world.truth.nodes().values().all(|node| node.availability != Availability::Rebooting);
+    if !(is_active && world.is_settled() && world.all_are_armed()) {
+        return None;
+    }
     let leader = world.leader()?;
     let membership = world.server(leader)?.replica.driver.membership();
     let servers: Vec<_> = members(world).into_iter().filter(|id| !world.hosts[id].is_worker()).collect();

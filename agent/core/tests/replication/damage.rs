@@ -10,6 +10,7 @@ use blixard_core::types::Failover;
 use blixard_testkit::sim::seeds::Tracing;
 
 use super::disk::BLOCKS;
+use super::guest::Stage;
 use super::history::{DISTURBANCES, QUIET_ROUNDS, SETTLE_ROUNDS, healthy_world};
 use super::host::Part;
 use super::invariants::Invariant;
@@ -56,12 +57,16 @@ impl World {
         let standby = self.state.standby(&DB).map(|standby| index_of(standby.node));
         let either = self.random.one_of(&[Some(primary), standby]).flatten().unwrap_or(primary);
         let rounds = self.random.one_of(&[4, 15, 40, 90]).unwrap();
+        let stage = self.hosts[primary].process.as_ref().map(|process| &process.stage);
+        let is_about_to_resume = matches!(stage, Some(Stage::Held { is_mirrored: true }));
         match self.random.below(7) {
             0 => self.fail(either, Part::Disk, rounds),
             1 => self.fail(either, Part::DiskResponse, rounds),
             // The volumes that a move or a failover has left behind are removed on the word of their successors.
             _ if self.state.directories().any(|(_, directory)| directory.fate != Fate::Kept) => {}
             2 => self.make_copies_differ(primary, either),
+            // To the relay, a hypervisor is running once it is mirrored. The checker sees its start only at the resume.
+            3 | 4 if is_about_to_resume => {}
             3 | 4 => {
                 let is_deleted = self.random.percent(50);
                 self.note(|| format!("the image on node{} is damaged; deleted: {is_deleted}", primary + 1));

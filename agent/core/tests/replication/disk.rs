@@ -7,7 +7,7 @@ use blixard_testkit::random::Random;
 pub const BLOCKS: usize = 3;
 
 /// The content of a damaged block.
-const GARBAGE: u32 = u32::MAX;
+pub const GARBAGE: u32 = u32::MAX;
 
 /// The number of the write that each block holds.
 pub type Blocks = [u32; BLOCKS];

@@ -189,7 +189,7 @@ impl World {
     }
 
     /// Asks the relay to end its claim. Returns whether the volumes may change without their copy.
-    fn diverge(&mut self, host: usize) -> bool {
+    pub fn diverge(&mut self, host: usize) -> bool {
         if !matches!(self.hosts[host].run.order, Some(Order::Primary(_))) {
             return true;
         }
@@ -299,7 +299,8 @@ impl World {
         let block = write.block;
         let number = write.number;
         let Some((guest, image)) = own.guest_and_image() else { return };
-        image.disk[block] = number;
+        // The block may have been damaged since the write.
+        image.disk[block] = image.cache[block];
         guest.writes.remove(index);
         guest.expected.acknowledged[block] = number;
         let expected = guest.expected;

@@ -40,6 +40,8 @@ pub struct Link {
     process: Option<u32>,
     /// Reveals a process that has started and exited since.
     stamp: u32,
+    /// The version of the volumes that the standby was told of.
+    fork: u32,
     phase: Phase,
 }
 
@@ -268,7 +270,7 @@ impl World {
         let stamp = own.stamp;
         let fork = own.directory.expect("the host has the volumes").fork;
         let connection = self.network.connect(own.id, order.standby, Hello { attempt: order.attempt, resumes, fork });
-        self.primary(feed).link = Some(Link { connection, process, stamp, phase: Phase::Connecting });
+        self.primary(feed).link = Some(Link { connection, process, stamp, fork, phase: Phase::Connecting });
         self.send_waiting_writes(feed);
     }
 
@@ -313,7 +315,7 @@ impl World {
         if block < BLOCKS {
             self.network.send(link.connection, Request::Block(block, directory.image.cache[block]));
             self.set_phase(feed, Phase::Copying(block + 1));
-        } else if directory.is_shortened {
+        } else if directory.is_shortened || directory.fork != link.fork {
             // The copy is a mixture, which must not replace the last complete one.
             self.primary(feed).link = None;
         } else if link.process.is_some() && !self.can_mirror() {

@@ -243,7 +243,6 @@ async fn below_level_11_a_restart_does_not_submit_a_manifest_that_the_cluster_ha
     }
     agent.stop().await;
 
-    // An offer is answered before an agent can be healthy and have applied another entry.
     let agent = alpha.start();
     agent.wait_until_healthy().await;
     assert_eq!(current_hash(&agent).await, hash_of(&last));

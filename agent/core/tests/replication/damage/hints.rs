@@ -26,7 +26,9 @@ impl World {
         }
         let name = DB.vm.clone();
         let abandon = Command::Move { instance: DB.clone(), to: primary, abandon_volumes: true, force: false };
-        let command = match instance.standby().copied() {
+        let command = match self.state.failover_standby(&DB).copied() {
+            // The promoted copy is lost, and nothing can move before it is installed.
+            _ if instance.incoming_copy().is_some() => abandon,
             Some(standby) if standby.handover.is_some() && standby.copy.is_current() => return,
             Some(standby) if standby.copy.is_current() && self.mutation == Mutation::HintAbandonsFirst => {
                 self.checker.survival.has_bad_advice = true;
@@ -35,7 +37,6 @@ impl World {
             Some(standby) if standby.copy.is_current() => {
                 Command::MoveVolumes { instance: DB.clone(), to: standby.node, force: true, bandwidth_mib: None }
             }
-            _ if instance.incoming_copy().is_some() => abandon,
             _ if instance.placement.is_some() => Command::SetVmRunning { name, running: false },
             standby => match standby.and_then(|standby| standby.complete_at) {
                 Some(complete_at) => Command::AcceptCopy { instance: DB.clone(), complete_at },
@@ -61,7 +62,8 @@ impl World {
     fn restore_missing_volumes(&mut self, host: usize) {
         let own = &self.hosts[host];
         let is_ready = own.reaches_cluster() && own.has(Part::Disk) && own.assignments.is_empty() && own.view.is_some();
-        if !is_ready || own.process.is_some() {
+        // Like any restore, this one first ends the claims of the relay.
+        if !is_ready || own.process.is_some() || !self.diverge(host) {
             return;
         }
         let number = self.next_serial();

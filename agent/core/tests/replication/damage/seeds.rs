@@ -13,3 +13,10 @@ fn run_shard(part: u64) {
 }
 
 blixard_testkit::shard_tests!(run_shard);
+
+#[test]
+fn invariants_hold_for_seeds_that_once_failed() {
+    for seed in [442, 2_335, 2_931, 3_575, 4_076, 7_511, 9_345] {
+        check(simulate, seed);
+    }
+}

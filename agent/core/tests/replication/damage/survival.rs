@@ -1,6 +1,6 @@
 //! Tracks the versions of the data that must survive, and where they are.
 
-use crate::disk::{Blocks, Expected, StandbyCopy};
+use crate::disk::{BLOCKS, Blocks, Expected, GARBAGE, StandbyCopy};
 use crate::host::Host;
 use crate::invariants::Invariant;
 use crate::world::World;
@@ -51,6 +51,7 @@ impl World {
 
     /// Records that a guest or a restore continues from `blocks`.
     pub fn begin_version(&mut self, blocks: Blocks) {
+        self.forget_writes_over_damage(blocks);
         let survival = &mut self.checker.survival;
         let is_continued = survival.newest.is_none_or(|newest| newest.data.admits(blocks));
         let is_known = is_continued || survival.is_loss_announced && !survival.has_bad_advice;
@@ -58,6 +59,16 @@ impl World {
         survival.forsaken.retain(|version| !version.data.admits(blocks));
         self.require(is_known, Invariant::NoSilentLoss, |world| format!("{blocks:?}\n{}", world.describe()));
         self.advance_version(Expected::exactly(blocks));
+    }
+
+    /// Forgets the writes in flight to the damaged ones of `blocks`. Such a write makes a copy of the damage look
+    /// intact, but was never acknowledged and need not survive.
+    fn forget_writes_over_damage(&mut self, blocks: Blocks) {
+        let Some(Version { mut data, .. }) = self.checker.survival.newest else { return };
+        for block in (0..BLOCKS).filter(|block| blocks[*block] == GARBAGE) {
+            data.issued[block] = data.acknowledged[block];
+        }
+        self.advance_version(data);
     }
 
     /// Like [`Self::begin_version`], for a guest, after which earlier announcements no longer count.

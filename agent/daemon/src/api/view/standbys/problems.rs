@@ -176,7 +176,14 @@ impl Copies<'_> {
     fn failed_installation(&self) -> Option<Problem> {
         let ErrorText { message, hint } = self.error()?;
         let message = format!("the copy of the volumes of {} is not installed yet: {message}", self.id);
-        Some(self.new_problem(ProblemCode::MoveStuck, message, hint.unwrap_or_else(|| self.relay_hint())))
+        let hint = format!(
+            "{}; if that copy is lost, run `blixard vm move {} --to {} --abandon-volumes`, which sets the volumes on the \
+             previous host aside, and then restore them with `blixard volume restore-copy`",
+            hint.unwrap_or_else(|| self.relay_hint()),
+            self.id,
+            self.state.name_of(self.primary)
+        );
+        Some(self.new_problem(ProblemCode::MoveStuck, message, hint))
     }
 
     fn stuck_move(&self, standby: &Standby) -> Option<Problem> {
