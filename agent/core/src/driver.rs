@@ -39,7 +39,6 @@ pub mod wire;
 
 use std::collections::VecDeque;
 
-pub use ack_delays::ACK_TIMEOUT;
 use entry_cache::EntryCache;
 pub use lost_log::LostLog;
 pub use membership::{Membership, MembershipChange, RefusedChange};

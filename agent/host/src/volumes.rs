@@ -283,10 +283,14 @@ impl VolumeDir {
         }
     }
 
+    /// Returns whether a directory has so many files that looking at each is too expensive for a periodic check.
+    pub fn is_crowded(&self, name: &str) -> bool {
+        fs::read_dir(self.path(name)).is_ok_and(|mut files| files.nth(MAX_POLLED_FILES).is_some())
+    }
+
     fn images_if_crowded(&self, name: &str) -> Option<BTreeSet<String>> {
         let directory = self.path(name);
-        let is_crowded = fs::read_dir(&directory).ok()?.nth(MAX_POLLED_FILES).is_some();
-        is_crowded.then(|| {
+        self.is_crowded(name).then(|| {
             let noted = self.read_note(name).unwrap_or_default().images;
             noted.into_iter().filter(|image| directory.join(image).exists()).collect()
         })

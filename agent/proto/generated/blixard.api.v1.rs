@@ -651,6 +651,14 @@ pub struct ApplyReply {
     #[prost(uint64, tag = "3")]
     pub index: u64,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLogProgressRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadLogProgressReply {
+    /// By node ID, a log index that the server is known to have written.
+    #[prost(map = "uint64, uint64", tag = "1")]
+    pub written: ::std::collections::HashMap<u64, u64>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListManifestsRequest {
     #[prost(enumeration = "Freshness", tag = "1")]
@@ -4699,6 +4707,31 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadHostFirewall"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns how much of the log each server has on its disk. Routed to the leader.
+        pub async fn read_log_progress(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadLogProgressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadLogProgressReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ReadLogProgress",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadLogProgress"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5235,6 +5268,14 @@ pub mod api_server {
             request: tonic::Request<super::ReadHostFirewallRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadFirewallReply>,
+            tonic::Status,
+        >;
+        /// Returns how much of the log each server has on its disk. Routed to the leader.
+        async fn read_log_progress(
+            &self,
+            request: tonic::Request<super::ReadLogProgressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadLogProgressReply>,
             tonic::Status,
         >;
     }
@@ -8504,6 +8545,51 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadHostFirewallSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ReadLogProgress" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadLogProgressSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ReadLogProgressRequest>
+                    for ReadLogProgressSvc<T> {
+                        type Response = super::ReadLogProgressReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadLogProgressRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::read_log_progress(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadLogProgressSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -76,6 +76,7 @@ pub enum Rpc {
     Reach,
     ReadFirewall,
     ReadHostFirewall,
+    ReadLogProgress,
 }
 
 impl Rpc {
@@ -154,6 +155,7 @@ impl Rpc {
         Self::Reach,
         Self::ReadFirewall,
         Self::ReadHostFirewall,
+        Self::ReadLogProgress,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -232,6 +234,7 @@ impl Rpc {
             Self::Reach => "Reach",
             Self::ReadFirewall => "ReadFirewall",
             Self::ReadHostFirewall => "ReadHostFirewall",
+            Self::ReadLogProgress => "ReadLogProgress",
         }
     }
 

@@ -183,6 +183,7 @@ impl Rpc {
             Self::Reach => (Some(Viewer), Denied, Server, Safe, NotAudited),
             Self::ReadFirewall => (Some(Viewer), Denied, Server, Safe, NotAudited),
             Self::ReadHostFirewall => (Some(Viewer), Denied, NamedHost, Safe, NotAudited),
+            Self::ReadLogProgress => (Some(Viewer), Denied, Leader, Safe, NotAudited),
             Self::ExchangeNotifications => (None, Denied, Server, Safe, NotAudited),
         };
         Policy { role, scope, routing, retry, audit }

@@ -16,7 +16,7 @@ use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::Position;
+use crate::wire::{Lineage, Position};
 use crate::worker::Worker;
 
 pub mod arrival;
@@ -67,17 +67,33 @@ struct Stored {
     /// See [`Replica::position`]. A claim outlasts the relay, so the next one must still detect a rollback.
     #[serde(default)]
     positions: Vec<(NodeId, Position)>,
+    /// See [`Replica::closed_lineage`], likewise.
+    #[serde(default)]
+    connections: Vec<(NodeId, Lineage)>,
 }
 
 impl Stored {
     const fn new(since: Generation, guard: Guard) -> Self {
-        Self { since, guard, successor_guard: None, mirrors: None, stamp: None, differs: false, positions: Vec::new() }
+        Self {
+            since,
+            guard,
+            successor_guard: None,
+            mirrors: None,
+            stamp: None,
+            differs: false,
+            positions: Vec::new(),
+            connections: Vec::new(),
+        }
     }
 
     fn replica_for(&self, order: &PrimaryOrder) -> Replica {
         let mut replica = Replica::new(order.clone(), self.guard_for(order));
         if let Some((_, position)) = self.positions.iter().find(|(standby, _)| *standby == order.standby) {
             replica.position = *position;
+        }
+        if let Some((_, lineage)) = self.connections.iter().find(|(standby, _)| *standby == order.standby) {
+            replica.closed_lineage = Some(*lineage);
+            replica.has_forgotten_unsynced = true;
         }
         replica
     }
@@ -97,6 +113,7 @@ pub struct Primary<'a> {
     /// The version of `state` that is in the run directory.
     stored: Option<Stored>,
     source: Option<Source>,
+    surveyor: source::Surveyor,
     guest: Guest,
     checkpoints: checkpoint::Checkpoints,
     /// When a scheduled comparison last ended, in case the note cannot record that.
@@ -129,6 +146,7 @@ impl<'a> Primary<'a> {
             state: stored.clone().unwrap_or(Stored::new(since, Guard::Free)),
             stored,
             source: None,
+            surveyor: source::Surveyor::default(),
             guest: Guest::default(),
             checkpoints: checkpoint::Checkpoints::default(),
             compared_at: Timestamp(0),
@@ -278,6 +296,8 @@ impl<'a> Primary<'a> {
         self.state.guard = self.replicas.first().map_or(Guard::Free, |replica| replica.guard);
         self.state.successor_guard = self.replicas.get(1).map(|replica| replica.guard);
         self.state.positions = self.replicas.iter().map(|replica| (replica.order.standby, replica.position)).collect();
+        let connection = |replica: &Replica| Some((replica.order.standby, replica.closed_lineage?));
+        self.state.connections = self.replicas.iter().filter_map(connection).collect();
         if self.stored.as_ref() != Some(&self.state) {
             match run_dir::write(&self.worker.settings().run_dir.relay_primary(&self.worker.instance), &self.state) {
                 Ok(()) => self.stored = Some(self.state.clone()),

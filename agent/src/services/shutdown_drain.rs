@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use blixard_core::driver::ACK_TIMEOUT;
 use blixard_core::types::NodeName;
 use blixard_daemon::agent::boot;
 use blixard_daemon::config::Config;
 use blixard_host::run_dir;
 use blixard_proto::api as proto;
+use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::problem::ProblemCode;
-use blixard_proto::state::{Availability, MemberRole};
+use blixard_proto::state::Availability;
 use blixard_sys::program::{self, Keep};
 use clap::Args;
 
-use crate::client::connect;
 use crate::client::wait::{WaitState, watch};
+use crate::client::{Client, connect};
 use crate::commands::node::drain_until_boot;
 use crate::error::{CliError, CliResult};
 use crate::options::OutputFormat;
@@ -25,8 +25,6 @@ use crate::values::duration;
 
 /// Time within which a server that is shutting down becomes unreachable.
 const SHUTDOWN_DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time within which the leader reports a server whose disk does not accept an entry.
-const STALL_DETECTION_TIME: Duration = ACK_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// Timeout for a query of systemd, which is busy during a shutdown. Without its response, the host is not drained.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between drain attempts, which gives another server time to take over.
@@ -66,7 +64,6 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
         }
     };
     // Migrations take turns, and may not converge. What they have not moved in half the time is restarted elsewhere.
-    let drained_since = Instant::now();
     let drained = async {
         match tokio::time::timeout(args.timeout / 2, drain(proto::Live::Auto)).await {
             Ok(drained) => drained,
@@ -85,17 +82,14 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
         }
     }
     let left = args.timeout.saturating_sub(begun.elapsed());
-    if is_rebooting().await
-        && tokio::time::timeout(left, await_turn(config.name(), &socket, drained_since)).await.is_err()
-    {
+    if is_rebooting().await && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
         eprintln!("timed out waiting for other servers to return; rebooting anyway");
     }
     drained?
 }
 
 /// Waits while so many other servers are rebooting that losing this one would cost the cluster its quorum.
-/// The drain has written to the log from `drained_since` on.
-async fn await_turn(name: &NodeName, socket: &Path, drained_since: Instant) {
+async fn await_turn(name: &NodeName, socket: &Path) {
     let left = |by_id| {
         move |status: &proto::StatusReply| {
             blocking_servers(name.as_str(), by_id, status).map_or(WaitState::Done, WaitState::Pending)
@@ -103,11 +97,7 @@ async fn await_turn(name: &NodeName, socket: &Path, drained_since: Instant) {
     };
     // Without an agent, there is nothing to wait for.
     let Ok(mut client) = connect(socket).await else { return };
-    // The election that follows needs the disks of the other servers. In an idle cluster, only the drain has tested them.
-    let status = client.status(proto::StatusRequest::default()).await;
-    if status.is_ok_and(|status| leads_redundant_cluster(name.as_str(), status.get_ref())) {
-        tokio::time::sleep_until((drained_since + STALL_DETECTION_TIME).into()).await;
-    }
+    await_disks(name.as_str(), &mut client).await;
 
     let done = |_: &proto::StatusReply| format!("{name} can shut down");
     // Another rebooting server may already be shutting down. One that is still up after this time is also waiting.
@@ -122,31 +112,55 @@ async fn await_turn(name: &NodeName, socket: &Path, drained_since: Instant) {
     }
 }
 
-fn leads_redundant_cluster(name: &str, status: &proto::StatusReply) -> bool {
-    let voters = || status.nodes.iter().filter(|node| node.is_voter());
-    voters().count() > 2 && voters().any(|node| node.name == name && node.role() == Some(MemberRole::Leader))
+/// Waits until enough other servers have written the entries of the drain.
+///
+/// A disk that began to hang while the cluster was idle is reported only seconds after these entries.
+async fn await_disks(name: &str, client: &mut Client) {
+    let mut drained_at = None;
+    let mut is_announced = false;
+    loop {
+        let Ok(status) = client.status(proto::StatusRequest::default()).await.map(tonic::Response::into_inner) else {
+            return;
+        };
+        let drained_at = *drained_at.get_or_insert(status.cluster.as_ref().map_or(0, |cluster| cluster.applied));
+        let progress = match client.read_log_progress(proto::ReadLogProgressRequest {}).await {
+            Ok(progress) => progress.into_inner(),
+            Err(error) if is_outdated_agent(&error) => return,
+            // An election may be under way.
+            Err(_) => proto::ReadLogProgressReply::default(),
+        };
+
+        let is_behind = |node: &proto::Node| progress.written.get(&node.id).is_none_or(|index| *index < drained_at);
+        let Some(reason) = awaited_servers(name, &status, is_behind) else { return };
+        if !std::mem::replace(&mut is_announced, true) {
+            eprintln!("{reason}");
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
 }
 
 /// Describes the servers that this one must wait for, if any: those that are down, lagging or about to reboot. With `by_id`, a
 /// server that is about to reboot goes first only if its id is lower.
 fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String> {
+    let own = status.nodes.iter().find(|node| node.name == name)?;
+    let goes_first =
+        |node: &proto::Node| node.availability() == Some(Availability::Rebooting) && !(by_id && node.id > own.id);
+    awaited_servers(name, status, |node| !node.alive || node.out_of_sync || goes_first(node))
+}
+
+/// Describes the other voters for which `is_away`, if the quorum needs one of them in place of the voter `name`.
+fn awaited_servers(name: &str, status: &proto::StatusReply, is_away: impl Fn(&proto::Node) -> bool) -> Option<String> {
     if status.problem_details.iter().any(|problem| problem.is(ProblemCode::QuorumLost)) {
         // There is no quorum to preserve.
         return None;
     }
     let servers: Vec<_> = status.nodes.iter().filter(|node| node.is_voter()).collect();
     let own = servers.iter().find(|node| node.name == name)?;
-    let goes_first = |node: &&&proto::Node| {
-        let is_other = node.id != own.id;
-        is_other
-            && (!node.alive
-                || node.out_of_sync
-                || (node.availability() == Some(Availability::Rebooting) && !(by_id && node.id > own.id)))
-    };
-    let first: Vec<_> = servers.iter().filter(goes_first).map(|node| &*node.name).collect();
+    let away: Vec<_> =
+        servers.iter().filter(|node| node.id != own.id && is_away(node)).map(|node| &*node.name).collect();
     let may_be_away = servers.len().saturating_sub(1) / 2;
-    let has_turn = may_be_away == 0 || first.len() < may_be_away;
-    (!has_turn).then(|| format!("{name} is waiting for {} to return, to preserve quorum", first.join(" or ")))
+    let has_turn = may_be_away == 0 || away.len() < may_be_away;
+    (!has_turn).then(|| format!("{name} is waiting for {} to return, to preserve quorum", away.join(" or ")))
 }
 
 /// Returns whether the system is rebooting. A host that powers off does not wait for its turn.

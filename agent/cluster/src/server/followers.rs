@@ -42,14 +42,18 @@ impl Server {
 
         let directory = self.directory.borrow().clone();
         let mut lagging = Vec::new();
+        let mut acknowledged = Vec::new();
         for peer in peers {
+            let Some(node) = directory.node_of(peer.id) else { continue };
+            acknowledged.push((node, peer.matched));
             // A new leader gives every follower a full timeout to respond.
             let is_silent = now - *heard.entry(peer.id).or_insert(now) >= UNREACHABLE_TICKS;
             if is_silent || peer.disk == PeerDisk::Stalled {
-                lagging.extend(directory.node_of(peer.id));
+                lagging.push(node);
             }
         }
         self.handle.set_lagging(lagging);
+        self.handle.acknowledged.send_replace(acknowledged);
     }
 }
 
@@ -57,6 +61,14 @@ impl Handle {
     /// Returns the lagging servers last reported by the leader.
     pub fn lagging(&self) -> Vec<NodeId> {
         self.view.read().status.lagging.clone()
+    }
+
+    /// Returns a log index that each server has on its disk. Only the leader's list is recent.
+    pub fn log_progress(&self) -> Vec<(NodeId, u64)> {
+        let mut progress = self.acknowledged.borrow().clone();
+        // A server applies only what it has written.
+        progress.push((self.node(), self.view.read().status.applied));
+        progress
     }
 
     pub(super) fn set_lagging(&self, lagging: Vec<NodeId>) {

@@ -41,6 +41,8 @@ pub struct Handle {
     pub(super) agent: watch::Sender<AgentInfo>,
     /// Upcoming feature level last reported by the leader.
     pub(super) outlook: watch::Sender<Option<PendingUpgrade>>,
+    /// The index that each other server had acknowledged at this node's last check as the leader.
+    pub(super) acknowledged: watch::Sender<Vec<(NodeId, u64)>>,
     pub(super) volume_jobs: watch::Sender<VolumeJobs>,
     margins: watch::Sender<Margins>,
     latency: watch::Sender<Latency>,
@@ -74,6 +76,7 @@ impl Handle {
             renewals: watch::Sender::default(),
             agent: watch::Sender::new(AgentInfo { supported_level: common.supported_level, awaited_level: None }),
             outlook: watch::Sender::default(),
+            acknowledged: watch::Sender::default(),
             volume_jobs: watch::Sender::default(),
             margins: watch::Sender::default(),
             latency: watch::Sender::default(),

@@ -2,11 +2,10 @@
 //! the time of its own disk; for a follower it includes the round trip.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use raft::{Raft, StateRole};
 
-use super::{EntryCache, TICK};
+use super::EntryCache;
 
 /// How long a delay is remembered after faster writes, because a busy disk stalls only at times.
 const MEMORY_TICKS: u64 = 3000;
@@ -15,8 +14,7 @@ const MEMORY_TICKS: u64 = 3000;
 const RECOVERED_DELAY_TICKS: u64 = 100;
 /// A server that is behind and acknowledges nothing for this long has stalled. It could not sync a vote in time to
 /// replace the leader within the default lease.
-pub const ACK_TIMEOUT: Duration = Duration::from_secs(4);
-const ACK_TIMEOUT_TICKS: u64 = ACK_TIMEOUT.as_secs() * 1000 / TICK.subsec_millis() as u64;
+const ACK_TIMEOUT_TICKS: u64 = 400;
 
 #[derive(Default)]
 pub(super) struct AckDelays(BTreeMap<u64, AckDelay>);
@@ -62,12 +60,12 @@ impl AckDelays {
         self.0.get(&id)?.pending
     }
 
-    /// Returns whether a server has acknowledged new entries within [`ACK_TIMEOUT`].
+    /// Returns whether a server has acknowledged new entries within [`ACK_TIMEOUT_TICKS`].
     pub(super) fn is_advancing(&self, id: u64) -> bool {
         self.0.get(&id).and_then(|delay| delay.ticks_since_ack).is_some_and(|ticks| ticks < ACK_TIMEOUT_TICKS)
     }
 
-    /// Returns whether a server has been behind for [`ACK_TIMEOUT`], and has acknowledged nothing meanwhile.
+    /// Returns whether a server has been behind for [`ACK_TIMEOUT_TICKS`], and has acknowledged nothing meanwhile.
     pub(super) fn has_stalled(&self, id: u64) -> bool {
         self.pending(id).is_some_and(|pending| pending.age_ticks >= ACK_TIMEOUT_TICKS) && !self.is_advancing(id)
     }

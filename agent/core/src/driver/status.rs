@@ -59,7 +59,7 @@ pub enum PeerDisk {
     Writing,
     /// The peer has yet to acknowledge the first entry after a quiet period.
     Unconfirmed,
-    /// The peer is behind, and has acknowledged nothing for [`ACK_TIMEOUT`](super::ACK_TIMEOUT).
+    /// The peer is behind, and has acknowledged nothing for four seconds.
     Stalled,
 }
 

@@ -1,20 +1,42 @@
-//! Golden encoding of level 11: the record of a user's manifest that a host has offered too.
+//! Golden encoding of level 11: the record of a manifest that no host has declared.
 
-use blixard_core::command::{Command, ManifestOrigin};
+use blixard_core::command::{Command, Entry, ManifestOrigin};
 use blixard_core::manifest::Manifest;
+use blixard_core::state::State;
 use blixard_core::types::Level;
-use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
+use blixard_testkit::samples::{MANIFEST, TERM, entry, samples};
 
 use super::assert_golden_encoding;
 
+fn apply(manifest: Manifest) -> Entry {
+    entry(Command::OfferManifest { manifest, from: ManifestOrigin::User("ada".to_owned()) })
+}
+
+fn raise_level() -> Entry {
+    entry(Command::RaiseLevel { level: Level(11) })
+}
+
+fn sample() -> Manifest {
+    Manifest::parse(MANIFEST.as_bytes()).unwrap()
+}
+
 #[test]
-fn offered_manifest_encoding_is_stable() {
-    let manifest = Manifest::parse(MANIFEST.as_bytes()).unwrap();
-    let commands = [
-        Command::RaiseLevel { level: Level(11) },
-        Command::OfferManifest { manifest: manifest.clone(), from: ManifestOrigin::User("ada".to_owned()) },
-        offer(manifest),
-    ];
-    let entries: Vec<_> = samples().into_iter().take(2).chain(commands.map(entry)).collect();
+fn undeclared_manifest_encoding_is_stable() {
+    let entries: Vec<_> = samples().into_iter().take(2).chain([raise_level(), apply(sample())]).collect();
     assert_golden_encoding(include_str!("golden/11.txt"), Level(11), 0, &entries);
+}
+
+#[test]
+fn a_users_manifest_from_before_level_11_is_kept_because_a_host_may_declare_it() {
+    let later = (0..300).map(|number| {
+        let mut manifest = Manifest::default();
+        manifest.cluster.replace_servers_after_seconds = 1000 + number;
+        apply(manifest)
+    });
+    let entries = samples().into_iter().take(2).chain([apply(sample()), raise_level()]).chain(later);
+    let mut state = State::default();
+    for (index, entry) in (1..).zip(entries) {
+        assert_eq!(state.apply(index, TERM, &entry).answer.reply.refusal(), None);
+    }
+    assert!(state.is_earlier_manifest(sample().hash()));
 }

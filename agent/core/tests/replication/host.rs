@@ -10,7 +10,7 @@ use blixard_core::types::{Attempt, Failover, Generation, Hash, InstanceId, NodeI
 use blixard_core::unit::VmUnit;
 use blixard_testkit::random::Random;
 
-use super::disk::{Blocks, Directory, Image, StandbyCopy};
+use super::disk::{Blocks, Directory, Image, Proof, StandbyCopy};
 use super::guest::{Guest, Process, RunState, Stage};
 use super::migration::{Hold, Migrator};
 use super::primary::Primary;
@@ -43,6 +43,8 @@ pub struct RunDir {
     pub order: Option<Order>,
     /// The stored guards of the standby and of any successor. Empty until the relay has been a primary.
     pub guards: Vec<Guard>,
+    /// What each standby is expected to prove. Only the histories with rollbacks store that.
+    pub proofs: Vec<(NodeId, Proof)>,
     /// The hypervisor that has writes in flight, or had when it exited.
     pub writer: Option<u32>,
     pub report: Option<(Attempt, CopyReport)>,

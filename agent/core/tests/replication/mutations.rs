@@ -71,6 +71,8 @@ pub enum Mutation {
     IgnoresPosition,
     /// The primary continues its claim with a copy that may lack the unsynced writes, as in version 0.4.0.
     TrustsUnclosedCopy,
+    /// A relay that has restarted assumes that the standby had synced all writes.
+    ForgetsUnsyncedWrites,
 }
 
 impl Mutation {

@@ -146,11 +146,20 @@ impl World {
         let stored = own.run.guards.iter().copied().map(Some).chain(own.run.guards.is_empty().then_some(None));
         let mut recovered = stored.map(|stored| Guard::recover(self.mutation.change_stored_guard(stored), order));
         let guard = recovered.find(|guard| !guard.may_diverge()).unwrap_or(Guard::Free);
-        Primary { is_equal, ..self.new_primary(order, guard) }
+
+        let stored = own.run.proofs.iter().find(|(standby, _)| *standby == order.standby).map(|(_, proof)| *proof);
+        let has_unsynced_writes = stored.is_some() && self.mutation != Mutation::ForgetsUnsyncedWrites;
+        Primary {
+            is_equal,
+            expected: stored.unwrap_or_default(),
+            has_unsynced_writes,
+            ..self.new_primary(order, guard)
+        }
     }
 
     fn end_primary_role(&mut self, host: usize) {
         let own = &mut self.hosts[host];
+        own.run.proofs.clear();
         if let Some(primary) = std::mem::take(&mut own.relay.primaries).first() {
             let is_equal = primary.is_equal || self.mutation == Mutation::VouchesAfterCrash;
             let has_left = own.guest().is_none_or(|guest| guest.state == RunState::Sent);
@@ -194,6 +203,11 @@ impl World {
             if self.is_alive(feed) {
                 report = report.or(self.run_feed(feed, order));
             }
+        }
+
+        let own = &mut self.hosts[host];
+        if self.checker.has_rollbacks && !own.relay.primaries.is_empty() {
+            own.run.proofs = own.relay.primaries.iter().map(|primary| (primary.standby, primary.expected)).collect();
         }
         report
     }

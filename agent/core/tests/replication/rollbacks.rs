@@ -65,6 +65,11 @@ impl World {
         let stopped = self.random.one_of(&[Part::Power, Part::Relay]).unwrap();
         let rounds = self.random.one_of(&[1, 4, 40]).unwrap();
         self.fail(host, stopped, rounds);
+        if let Some(primary) = self.state.volumes_on(&DB)
+            && self.random.percent(30)
+        {
+            self.fail(index_of(primary), Part::Relay, 1);
+        }
         self.hosts[host].copy = snapshot.map(|copy| StandbyCopy { image: Image::filled(copy.image.cache), ..copy });
 
         (0..rounds).for_each(|_| self.run_round());
@@ -90,7 +95,7 @@ mod mutations {
 
     #[test]
     fn a_claim_that_continues_with_an_earlier_copy_is_detected() {
-        for mutation in [Mutation::IgnoresPosition, Mutation::TrustsUnclosedCopy] {
+        for mutation in [Mutation::IgnoresPosition, Mutation::TrustsUnclosedCopy, Mutation::ForgetsUnsyncedWrites] {
             assert_violates(simulate, SEEDS, mutation, Invariant::CopyIsCurrent);
         }
     }

@@ -323,6 +323,18 @@ impl proto::api_server::Api for Service {
         Ok(Response::new(proto::TransferLeaderReply { leader: leader.unwrap_or_default() }))
     }
 
+    async fn read_log_progress(
+        &self,
+        _: Request<proto::ReadLogProgressRequest>,
+    ) -> Result<Response<proto::ReadLogProgressReply>, Status> {
+        let handle = self.handle()?;
+        if !handle.is_leader() {
+            return Err(routing::not_here("this host is not the leader".to_owned()));
+        }
+        let written = handle.log_progress().into_iter().map(|(node, index)| (node.0, index)).collect();
+        Ok(Response::new(proto::ReadLogProgressReply { written }))
+    }
+
     async fn rotate_authority(
         &self,
         request: Request<proto::RotateAuthorityRequest>,

@@ -128,10 +128,8 @@ impl Operation<'_> {
 
             if let Some(kind) = self.target {
                 history.made_in.insert(kind, self.scope_of(store));
-                // A target that loses every new backup must not look healthy after each, so the rest is kept.
                 let latest = history.latest.entry(kind).or_default();
-                latest.name.clone_from(name);
-                latest.sequence = *sequence;
+                latest.record_backup(name, *sequence, |earlier| catalog.get(earlier).is_some());
             }
 
             history.retain(&catalog.location, |known| known == name || catalog.get(known).is_some());

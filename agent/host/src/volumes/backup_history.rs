@@ -98,7 +98,7 @@ pub struct LatestBackup {
     pub sequence: u64,
     /// The backup that was the latest at the last listing, if the target had neither that backup nor a later one.
     pub vanished: Option<String>,
-    /// The backups that were the latest when a listing lacked them, and that no listing has had since. Oldest first.
+    /// The backups that were the latest when a listing lacked them, and whose disk has got no backup since. Oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub absent: Vec<String>,
 }
@@ -108,26 +108,25 @@ impl LatestBackup {
     ///
     /// A target that lacks the latest backup, but has one that was absent before, is another disk of a rotation.
     pub(crate) fn record_listing(&mut self, listed: &[(&String, u64)]) {
-        let known = self.absent.len();
-        self.absent.retain(|absent| listed.iter().all(|(name, _)| *name != absent));
-        let is_rotated = self.absent.len() < known;
-
         // After a failover, the note may name a backup that retention has since replaced.
-        if listed.iter().any(|(name, sequence)| **name == self.name || *sequence > self.sequence) {
-            self.vanished = None;
-            return;
-        }
+        let is_present = listed.iter().any(|(name, sequence)| **name == self.name || *sequence > self.sequence);
+        let is_rotated = listed.iter().any(|(name, _)| self.absent.contains(name));
+        self.vanished = (!is_present && !is_rotated).then(|| self.name.clone());
 
-        let is_new_absence = !self.absent.contains(&self.name);
-        if is_new_absence {
+        if !is_present && !self.absent.contains(&self.name) {
             self.absent.drain(..self.absent.len().saturating_sub(MAX_ABSENT_BACKUPS - 1));
             self.absent.push(self.name.clone());
         }
-        if is_rotated {
-            self.vanished = None;
-        } else if is_new_absence {
-            self.vanished = Some(self.name.clone());
-        }
+    }
+
+    /// Records a new backup in a target that has the earlier ones for which `is_listed`.
+    ///
+    /// A target that loses every new backup must not look healthy after each, so [`Self::vanished`] stays.
+    pub(crate) fn record_backup(&mut self, name: &str, sequence: u64, is_listed: impl Fn(&String) -> bool) {
+        name.clone_into(&mut self.name);
+        self.sequence = sequence;
+        // From now on, this disk is recognised by the new backup.
+        self.absent.retain(|absent| !is_listed(absent));
     }
 }
 
@@ -370,7 +369,7 @@ mod tests {
             // A verification lists the target once more.
             (0..2).for_each(|_| latest.record_listing(&listed));
             alarms.push(latest.vanished.is_some());
-            latest = LatestBackup { name: sequence.to_string(), sequence, ..latest };
+            latest.record_backup(&sequence.to_string(), sequence, |name| listed.iter().any(|(own, _)| *own == name));
             backups.extend(disk.map(|_| (latest.name.clone(), sequence)));
         }
         alarms
@@ -380,6 +379,17 @@ mod tests {
     fn disks_that_take_turns_raise_no_alarm_once_each_has_been_used() {
         assert_eq!(alarms(&[1, 0, 1, 0, 1].map(Some)), [true, false, false, false, false]);
         assert_eq!(alarms(&[1, 2, 0, 0, 1, 1, 2].map(Some)), [true, true, false, false, false, false, false]);
+    }
+
+    #[test]
+    fn a_disk_that_was_only_verified_is_recognised_when_it_returns() {
+        let [on_first, on_second] = ["2", "1"].map(str::to_owned);
+        let absent = vec![on_second.clone()];
+        let mut latest = LatestBackup { name: on_first.clone(), sequence: 2, vanished: None, absent };
+        for listed in [(&on_second, 1), (&on_first, 2), (&on_second, 1)] {
+            latest.record_listing(&[listed]);
+            assert_eq!(latest.vanished, None);
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::guest::{Mirrors, Tracking};
 use super::nbd::Server;
-use super::source::{Stamp, survey};
+use super::source::{Stamp, Surveyor};
 use super::{Primary, Stored};
 use crate::mailbox::wait;
 use crate::qemu::{Activity, MirrorError};
@@ -88,7 +88,10 @@ pub fn record_installation(worker: &Worker, attempt: Attempt, since: Generation)
         return Ok(());
     }
     let directory = settings.volumes.path(&worker.instance.to_string());
-    let stamp = survey(&settings.volumes, &worker.instance, since).and_then(|note| Stamp::of(&directory, &note)).ok();
+    let stamp = Surveyor::default()
+        .survey(&settings.volumes, &worker.instance, since)
+        .and_then(|note| Stamp::of(&directory, &note))
+        .ok();
     let mut stored = Stored::new(since, Guard::Held(attempt));
     let arrival = run_dir::read::<Arrival>(&settings.run_dir.relay_arrival(&worker.instance))?;
     match (arrival.filter(|arrival| arrival.attempt == attempt), worker.activity()) {

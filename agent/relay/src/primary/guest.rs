@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::nbd::Server;
 use super::replica::Replica;
-use super::source::{Source, SourceError, Stamp, survey};
+use super::source::{Source, SourceError, Stamp};
 use super::{FAST_TICK, Primary};
 use crate::handoff::Handoff;
 use crate::qemu::{Activity, MirrorError};
@@ -155,7 +155,7 @@ impl Primary<'_> {
     }
 
     pub(super) fn note(&self) -> Result<Note, SourceError> {
-        survey(&self.worker.settings().volumes, &self.worker.instance, self.state.since)
+        self.surveyor.survey(&self.worker.settings().volumes, &self.worker.instance, self.state.since)
     }
 
     pub(super) fn directory(&self) -> std::path::PathBuf {

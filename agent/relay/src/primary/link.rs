@@ -314,6 +314,9 @@ impl Primary<'_> {
             content == Content::Known || matches!(receipt.durability, Some(Durability::Closed | Durability::Crashed));
         let is_rolled_back = replica.is_rolled_back(receipt.proof);
         let has_closed = replica.has_closed(receipt);
+        // A snapshot from the last seconds of the previous connection looks like a standby that has crashed.
+        let may_lack_unsynced = receipt.proof.is_some() && !has_closed;
+        let has_forgotten_unsynced = std::mem::take(&mut replica.has_forgotten_unsynced);
 
         if content != Content::Known {
             replica.lineage = lineage;
@@ -335,12 +338,11 @@ impl Primary<'_> {
                 replica.dirty.append(&mut unsynced);
             }
             self.begin_resync(index, content);
-        } else if is_rolled_back {
+        } else if is_rolled_back || may_lack_unsynced && has_forgotten_unsynced {
             replica.mark_all_dirty(self.source.as_ref());
             replica.guard.invalidate();
             replica.disconnect();
-        } else if receipt.proof.is_some() && !has_closed && unsynced.count() > 0 {
-            // A snapshot from the last seconds of the previous connection looks like a relay that was killed.
+        } else if may_lack_unsynced && unsynced.count() > 0 {
             replica.dirty.append(&mut unsynced);
             replica.guard.invalidate();
             replica.disconnect();

@@ -44,6 +44,7 @@ impl PendingWrite {
     }
 }
 
+#[allow(clippy::struct_excessive_bools, reason = "each is an independent fact")]
 pub struct Replica {
     pub order: PrimaryOrder,
     pub guard: Guard,
@@ -52,6 +53,8 @@ pub struct Replica {
     /// The chunks in which the copy of `lineage` may differ, apart from those that the connection is working on.
     pub dirty: Chunks,
     pub unsynced: Unsynced,
+    /// Whether the last connection was that of an earlier relay, whose unsynced chunks are unknown.
+    pub has_forgotten_unsynced: bool,
     pub lineage: Lineage,
     /// The last position that the standby has reported. A copy at an earlier one may differ in any chunk.
     pub position: Position,
@@ -83,6 +86,7 @@ impl Replica {
             backoff: Backoff::default(),
             dirty: Chunks::default(),
             unsynced: Unsynced::default(),
+            has_forgotten_unsynced: false,
             lineage: blixard_cluster::pki::random(),
             position: Position::default(),
             closed_lineage: None,

@@ -1,10 +1,13 @@
 //! The primary's volumes, as one sequence of chunks.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
 
 use blixard_core::types::{Generation, InstanceId};
 use blixard_host::files::FileIdentity;
@@ -19,6 +22,9 @@ use serde::{Deserialize, Serialize};
 use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{ChunkBuffer, PAGE_BYTES, next_data, open_direct, size};
 use crate::wire::{Extent, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES};
+
+/// How long it may take to notice that a file in a crowded directory has grown into an image.
+const LISTING_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Maximum number of chunks of a hole that one request covers.
 const MAX_HOLE_CHUNKS: u64 = 64;
@@ -97,16 +103,49 @@ pub struct Piece {
     pub is_hole: bool,
 }
 
-/// Returns the note of the volumes of generation `since`, with their current images. None may be missing.
-pub fn survey(volumes: &VolumeDir, instance: &InstanceId, since: Generation) -> Result<Note, SourceError> {
-    let directory = volumes.path(&instance.to_string());
-    let mut note = volumes.note_since(instance, since).ok_or_else(|| SourceError::Missing(directory.clone()))?;
-    let images = volumes.disks(instance)?.unwrap_or_default();
-    if let Some(missing) = note.used_images().find(|image| !images.contains(*image)) {
-        return Err(SourceError::Missing(directory.join(missing)));
+/// Finds the images of an instance, which a primary does every second.
+#[derive(Default)]
+pub struct Surveyor {
+    /// Only that of a [crowded](VolumeDir::is_crowded) directory is kept.
+    last_listing: RefCell<Option<Listing>>,
+}
+
+struct Listing {
+    disks: BTreeSet<String>,
+    /// When a file had last been added to or removed from the directory.
+    changed_at: Option<SystemTime>,
+    expires: Instant,
+}
+
+impl Surveyor {
+    /// Returns the note of the volumes of generation `since`, with their current images. None may be missing.
+    pub fn survey(&self, volumes: &VolumeDir, instance: &InstanceId, since: Generation) -> Result<Note, SourceError> {
+        let directory = volumes.path(&instance.to_string());
+        let mut note = volumes.note_since(instance, since).ok_or_else(|| SourceError::Missing(directory.clone()))?;
+        let images = self.disks(volumes, instance)?;
+        if let Some(missing) = note.used_images().find(|image| !images.contains(*image)) {
+            return Err(SourceError::Missing(directory.join(missing)));
+        }
+        note.images = images;
+        if note.images.is_empty() { Err(SourceError::Missing(directory)) } else { Ok(note) }
     }
-    note.images = images;
-    if note.images.is_empty() { Err(SourceError::Missing(directory)) } else { Ok(note) }
+
+    fn disks(&self, volumes: &VolumeDir, instance: &InstanceId) -> Result<BTreeSet<String>, VolumesError> {
+        let name = instance.to_string();
+        let changed_at = fs::metadata(volumes.path(&name)).and_then(|directory| directory.modified()).ok();
+        let mut last_listing = self.last_listing.borrow_mut();
+        if let Some(listing) = &*last_listing
+            && listing.changed_at == changed_at
+            && Instant::now() < listing.expires
+        {
+            return Ok(listing.disks.clone());
+        }
+
+        let disks = volumes.disks(instance)?.unwrap_or_default();
+        let expires = Instant::now() + LISTING_LIFETIME;
+        *last_listing = volumes.is_crowded(&name).then(|| Listing { disks: disks.clone(), changed_at, expires });
+        Ok(disks)
+    }
 }
 
 impl Stamp {

@@ -135,13 +135,17 @@ fn a_standby_that_returns_before_its_copy_is_out_of_sync_ends_the_claim() {
 
 #[test]
 fn a_standby_that_returns_without_its_last_write_before_its_copy_is_out_of_sync_gets_it_again() {
-    for mode in MODES {
+    for (mode, restarts_primary) in [(MODES[0], false), (MODES[1], false), (MODES[1], true)] {
         let mut cluster = replicated(mode);
         outlast_syncs(&mut cluster);
         let snapshot = Snapshot::take(&cluster);
         cluster.write(0, Change::Data(pattern(1, 4096)));
 
         stop_standby(&mut cluster);
+        if restarts_primary {
+            cluster.hosts[0].stop_relay();
+            cluster.hosts[0].start_relay();
+        }
         snapshot.restore();
         cluster.hosts[cluster.record.standby.unwrap()].start_relay();
         cluster.wait_for_resync();

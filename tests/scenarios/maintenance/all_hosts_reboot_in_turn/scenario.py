@@ -2,6 +2,8 @@
 
 import threading
 
+from power import DATA_DIR, Disk
+
 hosts = [alpha, beta, gamma]
 instances = ["web-0", "web-1", "web-2"]
 gone = []
@@ -15,6 +17,7 @@ def power_on_again(host):
 
 
 with subtest("three hosts with a replica each, and a client"):
+    disk_of_alpha = Disk(alpha, DATA_DIR)
     network.attach_rig()
     start_all()
     wait_for_cluster(hosts)
@@ -81,3 +84,12 @@ with subtest("hosts that are rebooted manually at the same time also take turns"
     for thread in threads:
         thread.join()
     wait_for_cluster(hosts)
+
+with subtest("a host that is rebooted manually waits for a leader whose disk has just begun to hang"):
+    lead_from(alpha, hosts)
+    with disk_of_alpha.frozen():
+        beta.succeed("systemctl reboot --no-block")
+        beta.wait_until_succeeds("journalctl --boot --unit blixard-drain --grep 'waiting for alpha'", timeout=MAX_WAIT)
+        assert "alpha" in wait_for_problem(gamma, "server-lagging")["message"]
+        assert beta.is_up()
+    beta.wait_for_shutdown(MAX_WAIT)

@@ -78,17 +78,12 @@ pub struct ManifestRecord {
     /// The changes that the manifest made, if it was applied at feature level 7 or later.
     #[serde(default, with = "format::since_7")]
     pub differences: Vec<Difference>,
-    /// Whether a host has offered this manifest, if a user applied it.
+    /// Whether a user applied this manifest, and no host has offered it. Before feature level 11, that is not known.
     #[serde(default, with = "format::since_11")]
-    pub was_offered: bool,
+    pub is_undeclared: bool,
 }
 
 impl ManifestRecord {
-    /// Returns whether a host has declared the manifest, and so may offer it again.
-    fn was_declared(&self) -> bool {
-        self.was_offered || matches!(self.from, ManifestOrigin::Host { .. })
-    }
-
     /// Returns the changes that the manifest made, one per line.
     pub fn diff_lines(&self) -> Vec<String> {
         self.legacy_diff.iter().cloned().chain(self.differences.iter().map(ToString::to_string)).collect()
@@ -242,14 +237,11 @@ impl State {
 
     /// Records that a host has offered a manifest, so that the history keeps it.
     fn record_offer(&mut self, hash: Hash) {
-        if self.level() < Some(LONG_HISTORY_SINCE) {
-            return;
-        }
         let newest = self.manifests.iter_mut().rev().find(|(_, record)| record.hash == hash);
         if let Some((index, record)) = newest
-            && !record.was_declared()
+            && record.is_undeclared
         {
-            record.was_offered = true;
+            record.is_undeclared = false;
             self.dirty.manifests.insert(*index);
         }
     }
@@ -363,8 +355,11 @@ impl State {
         };
         let who = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
         // Insert the record first: its settings determine how the VMs are updated.
+        let offering: Vec<_> = self.hosts_offering(hash).collect();
+        let is_undeclared =
+            self.level() >= Some(LONG_HISTORY_SINCE) && matches!(from, ManifestOrigin::User(_)) && offering.is_empty();
         let manifest = Some(stored);
-        let record = ManifestRecord { hash, at, from, legacy_diff, manifest, differences, was_offered: false };
+        let record = ManifestRecord { hash, at, from, legacy_diff, manifest, differences, is_undeclared };
         self.manifests.insert(index, record);
         self.dirty.manifests.insert(index);
         for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
@@ -375,10 +370,6 @@ impl State {
         }
         self.record_cluster_event(ClusterEvent::ManifestApplied { manifest: hash, from: who });
         self.trim_history();
-        let offering: Vec<_> = self.hosts_offering(hash).collect();
-        if !offering.is_empty() {
-            self.record_offer(hash);
-        }
         self.clear_pending_manifests(offering);
         self.update_manifest_references();
         self.expire_manifest_uploads(at);
@@ -414,7 +405,7 @@ impl State {
         let keeps_declared = self.level() >= Some(LONG_HISTORY_SINCE);
         if let Some((&index, unlisted)) = self.manifests.iter_mut().nth_back(MAX_LISTED_MANIFESTS) {
             // A host offers its manifest at every start. If the cluster had forgotten it, it would be applied as new.
-            if keeps_declared && unlisted.was_declared() {
+            if keeps_declared && !unlisted.is_undeclared {
                 unlisted.legacy_diff = Vec::new();
                 unlisted.differences = Vec::new();
             } else {

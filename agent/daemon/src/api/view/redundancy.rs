@@ -20,6 +20,12 @@ pub fn problem(Servers { voting, working, listed }: Servers) -> Option<Problem> 
                                at 3 or 5";
     const TWO_SERVERS: &str = "the loss of either of the 2 servers would stop the cluster";
     let (code, message, hint) = match voting {
+        // The leader stays while servers whose disks hang still answer its heartbeats.
+        3.. if working <= voting / 2 => (
+            ProblemCode::RedundancyLost,
+            format!("only {working} of {voting} servers are working: the cluster cannot accept changes or fail over"),
+            "start or repair the other servers, and do not stop the leader",
+        ),
         1 => (ProblemCode::NoRedundancy, "the loss of the only server would stop the cluster".to_owned(), ADD_SERVERS),
         2 if listed > 2 => {
             (ProblemCode::RedundancyLost, TWO_SERVERS.to_owned(), "add another host, or make one of the two a worker")
@@ -49,6 +55,7 @@ mod tests {
             (2, 2, 3, error),
             (3, 3, 3, None),
             (3, 2, 1, error),
+            (3, 1, 3, error),
             (5, 4, 5, None),
             (5, 3, 5, error),
         ] {
