@@ -240,9 +240,7 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
             }
         }
     };
-    // Renewals use this connection, so it must not depend on the threads of whichever caller opens it.
-    let tasks = LinkTasks { tasks: shared.tasks.clone(), gone: gone.clone(), runtime: Some(shared.runtime.clone()) };
-    let channel = channel_on(tasks, node, &member, reached, shared);
+    let channel = lazy_channel(node, &member, reached, shared, gone.clone());
     let (queue, waiting) = mpsc::channel(QUEUE_MESSAGES);
     // Every server sends Raft messages, even if it is still replaying its log and its state does not list it as a
     // server yet.
@@ -280,17 +278,7 @@ pub fn lazy_channel(
     shared: &Shared,
     gone: watch::Receiver<()>,
 ) -> LazyChannel {
-    channel_on(LinkTasks { tasks: shared.tasks.clone(), gone, runtime: None }, node, member, reached, shared)
-}
-
-fn channel_on(
-    tasks: LinkTasks,
-    node: NodeId,
-    member: &Member,
-    reached: impl Fn(&Address) + Clone + Send + Sync + 'static,
-    shared: &Shared,
-) -> LazyChannel {
-    let endpoint = connect::endpoint(tasks);
+    let endpoint = connect::endpoint(LinkTasks { tasks: shared.tasks.clone(), gone, runtime: shared.runtime.clone() });
     let member = member.clone();
     let candidates = shared.address_candidates.clone();
     let own = shared.identity.subscribe();
@@ -317,14 +305,15 @@ fn channel_on(
 struct LinkTasks {
     tasks: Tasks,
     gone: watch::Receiver<()>,
-    /// Without one, a task runs on the runtime of the caller that opens the connection.
-    runtime: Option<tokio::runtime::Handle>,
+    /// The transport's runtime. Renewals and host reports share a connection with other calls, so it must not depend on
+    /// the threads of whichever caller opens it: those may all be waiting for a disk.
+    runtime: tokio::runtime::Handle,
 }
 
 impl<F: Future + Send + 'static> hyper::rt::Executor<F> for LinkTasks {
     fn execute(&self, future: F) {
         let mut gone = self.gone.clone();
-        let _entered = self.runtime.as_ref().map(tokio::runtime::Handle::enter);
+        let _entered = self.runtime.enter();
         self.tasks.spawn(async move {
             tokio::select! {
                 // Nothing is ever sent on this channel.

@@ -72,6 +72,23 @@ async fn a_server_proxies_to_a_worker_and_closes_the_connection_when_unused() {
     wait_for("the connection to end", || (), || tasks() == idle).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_works_although_the_runtime_that_has_opened_it_is_blocked() {
+    let cluster = Cluster::pair().await;
+    let transport = &cluster.nodes[1].transport;
+    let echo = async || {
+        let request = http::Request::post("/blixard.api.v1.Api/Echo").body(ReplayBody::complete(<_>::default()));
+        transport.proxy_request(node(0), request.unwrap()).await.map(drop)
+    };
+    // The tasks of this runtime run only during `block_on`.
+    let opener = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    tokio::task::block_in_place(|| opener.block_on(echo())).unwrap();
+
+    let result = tokio::time::timeout(WAIT_TIMEOUT, echo()).await;
+    opener.shutdown_background();
+    assert_eq!(result, Ok(Ok(())));
+}
+
 const RENEWAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 #[tokio::test]
