@@ -93,7 +93,7 @@ pub struct Server {
     /// The last term in which this server was the leader.
     led: u64,
     ticks: u64,
-    /// The index of this server's latest decision.
+    /// The index of this server's latest decision in its term. One of an earlier term may have been overwritten.
     decided: u64,
     /// While set, committed entries are queued instead of applied.
     pub is_behind: bool,
@@ -196,6 +196,7 @@ impl Server {
     fn begin_to_lead(&mut self, now: BootTime) {
         if self.leads() && self.led != self.replica.driver.term() {
             self.led = self.replica.driver.term();
+            self.decided = 0;
             self.liveness.restart(self.ticks);
             if self.mutation != Mutation::KeepsGrants {
                 self.grants.restart(now);

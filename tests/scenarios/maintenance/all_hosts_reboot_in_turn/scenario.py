@@ -86,6 +86,8 @@ with subtest("hosts that are rebooted manually at the same time also take turns"
     wait_for_cluster(hosts)
 
 with subtest("a host that is rebooted manually waits for a leader whose disk has just begun to hang"):
+    # A replica could otherwise move to alpha, and the drain would wait for it instead.
+    beta.succeed("blixard node drain beta --yes", timeout=MAX_WAIT)
     lead_from(alpha, hosts)
     with disk_of_alpha.frozen():
         beta.succeed("systemctl reboot --no-block")
