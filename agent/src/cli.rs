@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use blixard_core::types::Level;
 use blixard_core::{limits, untrusted};
 use blixard_daemon::agent::{self, AgentOptions};
-use blixard_host::launcher::LauncherArgs;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::client::{self, follow, remote};
@@ -20,7 +19,7 @@ use crate::output::error::ErrorReport;
 use crate::output::format::{self, Layout};
 use crate::output::stdout::print;
 use crate::output::width;
-use crate::services::{activation, fence, relay, scheduled_task, shutdown_drain, volume_job};
+use crate::services::{activation, fence, gate, relay, scheduled_task, shutdown_drain, volume_job};
 use crate::{completion, error, help, suggest, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, with failover
@@ -387,7 +386,7 @@ Examples:
     },
     /// Start and stop VMs and tasks (internal, used by their units)
     #[command(hide = true)]
-    Gate(LauncherArgs),
+    Gate(gate::GateArgs),
     /// Run or stop this host's fence (internal, used by blixard-fence.service)
     #[command(hide = true, subcommand)]
     Fence(fence::FenceCommand),
@@ -453,7 +452,7 @@ pub fn run(cli: Cli) -> ExitCode {
     match cli.command {
         subcommand if remote.is_some() && subcommand.is_local_only() => finish(Err(error::CliError::LocalOnly)),
         Command::Agent { config } => agent::run(&config, AgentOptions::for_this_machine(), agent::systemd),
-        Command::Gate(args) => blixard_host::launcher::run(&args),
+        Command::Gate(args) => gate::run(&args),
         Command::Fence(subcommand) => finish(fence::run(&subcommand)),
         Command::Relay { config } => finish(relay::run(&config)),
         Command::Restore(args) => finish(backup::restore(&args)),

@@ -2,6 +2,7 @@
 
 pub mod activation;
 pub mod fence;
+pub mod gate;
 pub mod relay;
 pub mod scheduled_task;
 pub mod shutdown_drain;

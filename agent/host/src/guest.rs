@@ -12,7 +12,7 @@ pub mod network;
 pub mod saved_files;
 pub mod share_units;
 pub(crate) mod shares;
-pub(crate) mod socket_access;
+pub mod socket_access;
 pub mod store_share;
 pub mod usb;
 pub mod user_data;

@@ -112,7 +112,10 @@ fn notify_agent() {
 }
 
 /// Runs the service until it has no work. Requests arrive on standard input.
-pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
+///
+/// # Errors
+/// The requests or the run directory cannot be read.
+pub fn run(run_dir: &RunDir) -> io::Result<()> {
     let requests = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     requests.set_read_timeout(Some(REAP_INTERVAL))?;
     sd_notify::notify(&[NotifyState::Ready, NotifyState::WatchdogUsec(WATCHDOG_TIMEOUT_US)])?;

@@ -18,7 +18,7 @@ use std::time::SystemTime;
 use blixard_core::types::TaskId;
 
 pub(crate) mod retention;
-pub(crate) mod service;
+pub mod service;
 
 /// Maximum size of one recording.
 pub const MAX_BYTES: u64 = 1 << 30;

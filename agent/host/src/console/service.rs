@@ -66,7 +66,10 @@ pub(crate) fn drain(run_dir: &RunDir, unit: &str) {
 }
 
 /// Runs the console service until the process is stopped.
-pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
+///
+/// # Errors
+/// The service cannot listen on its socket, or wait for events.
+pub fn run(run_dir: &RunDir) -> io::Result<()> {
     let mut consoles = ConsoleService::listen(run_dir, stored_terminals()?)?;
     let mut journal = Journal::open()?;
     let mut lost = LostLines::default();

@@ -8,10 +8,9 @@ use blixard_core::types::{Failover, InvalidValue, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
 
 use super::devices::DeviceError;
-use super::unit_template;
+use super::{exit, unit_template};
 use crate::account::AccountError;
 use crate::fence::FenceClientError;
-use crate::net::service::NetworkServiceError;
 use crate::net::tap::TapError;
 use crate::relay::RelayError;
 use crate::run_dir::FileError;
@@ -66,8 +65,6 @@ pub enum LauncherError {
     Start { name: String, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("cannot prepare for the arrival of {name}")]
     Reception { name: String, source: io::Error },
-    #[error("cannot monitor the shared storage")]
-    Mount(#[source] io::Error),
     #[error("cannot configure the taps of {name}")]
     Taps { name: String, source: TapError },
     #[error("cannot configure the devices of {name}")]
@@ -78,37 +75,36 @@ pub enum LauncherError {
     WorkDir { path: PathBuf, source: io::Error },
     #[error("cannot notify systemd that {name} has started")]
     Notify { name: String, source: io::Error },
-    #[error("cannot forward the VM's boot notification")]
-    ForwardReady(#[source] io::Error),
     #[error(transparent)]
     Directories(crate::guest::directory_shares::DirectoryShareError),
-    #[error("cannot serve access checks")]
-    Access(#[source] io::Error),
-    #[error("cannot clean up the VM's working directory")]
-    Purge(#[source] io::Error),
-    #[error("cannot serve VM consoles")]
-    Consoles(#[source] io::Error),
-    #[error("cannot monitor the guests")]
-    GuestMonitor(#[source] io::Error),
     #[error(
         "cannot find the runner program {}\nhint: check that the store path is a microVM runner",
         program.display()
     )]
     NoRunner { program: PathBuf, source: io::Error },
-    #[error(transparent)]
-    NetworkService(NetworkServiceError),
-    #[error("cannot record the output of a task")]
-    TaskOutput(#[source] io::Error),
-    #[error("cannot reach the job of the copy")]
-    Trial(#[source] io::Error),
     #[error("cannot capture the output of {task}")]
     Recorder { task: TaskId, source: io::Error },
     #[error("cannot execute {:?}", program.display())]
     Execute { program: PathBuf, source: io::Error },
     #[error("cannot {} {name}", if *.paused { "pause" } else { "resume" })]
     Pause { name: String, paused: bool, source: io::Error },
-    #[error("cannot give the agent access to the hypervisor's sockets")]
-    Vsock(#[source] io::Error),
     #[error("cannot wait for process {pid}")]
     Wait { pid: i32, source: io::Error },
+}
+
+impl LauncherError {
+    /// Returns the launcher's exit status. After a refusal (79), the unit must not restart. After a failure (78, or 126
+    /// and 127 as in a shell if the program cannot be executed), systemd retries according to the unit's `Restart=`.
+    pub fn exit_status(&self) -> u8 {
+        match self {
+            // The agent sees that the unit has stopped, reports it, and starts it once the volumes are present.
+            Self::Refused(_) | Self::Volumes(_) => exit::REFUSED,
+            // systemd would retry forever. The agent sees that the unit has stopped, and fetches the runner first.
+            Self::NoRunner { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::REFUSED,
+            // The launcher has dropped root and cannot write an exit record, so it uses the shell's exit statuses.
+            Self::Execute { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::NOT_FOUND,
+            Self::Execute { .. } => exit::NOT_EXECUTABLE,
+            _ => exit::NOT_STARTED,
+        }
+    }
 }

@@ -14,6 +14,9 @@ const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Takes a hold. For a backup, returns only when its owner has finished.
+///
+/// # Errors
+/// The hypervisor cannot be reached, or does not pause the guest.
 pub fn pause(run_dir: &RunDir, id: &InstanceId, hold: Hold) -> Result<(), LauncherError> {
     connect(run_dir, id)
         .and_then(|mut guest| Holds::of(run_dir, id).take(hold, &mut guest))
@@ -21,6 +24,10 @@ pub fn pause(run_dir: &RunDir, id: &InstanceId, hold: Hold) -> Result<(), Launch
         .map_err(|source| LauncherError::Pause { name: id.to_string(), paused: true, source })
 }
 
+/// Releases the operator's hold.
+///
+/// # Errors
+/// The hypervisor cannot be reached, or does not resume the guest.
 pub fn resume(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
     connect(run_dir, id)
         .and_then(|mut guest| {

@@ -43,7 +43,10 @@ pub(super) fn spawn_forwarder(runner: &mut Command, unit: &VmUnit) -> io::Result
 /// Notifies systemd of readiness whenever the socket on standard input receives `READY=1`, or once `wait` has elapsed.
 ///
 /// No other guest message is forwarded, because systemd would trust it as coming from the unit itself.
-pub(super) fn forward(wait: Option<Duration>) -> io::Result<()> {
+///
+/// # Errors
+/// The runner's socket or systemd's fails.
+pub fn forward(wait: Option<Duration>) -> io::Result<()> {
     let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut message = [0; MAX_MESSAGE_BYTES];
     let mut deadline = wait.map(|wait| Instant::now() + wait);

@@ -27,6 +27,10 @@ const JOB_DISK: &str = "job-status.disk";
 const JOB_HEADER: &str = "blixard-job";
 const SECTOR: u64 = 512;
 
+/// Replaces this process with the task's program.
+///
+/// # Errors
+/// The start is refused, or fails. The function does not return otherwise.
 pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
     let path = run_dir.task(id);
     let installed = run_dir::read::<InstalledTask>(&path).map_err(file_error(&id))?;
@@ -88,6 +92,10 @@ fn execute(installed: &InstalledTask, terminal: Option<Terminal>, outputs: Outpu
     LauncherError::Execute { program, source: command.exec() }
 }
 
+/// Records the exit of a task.
+///
+/// # Errors
+/// The task's files are inaccessible.
 pub fn clean(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
     let Some(installed) = run_dir::read::<InstalledTask>(&run_dir.task(id)).map_err(file_error(&id))? else {
         return Ok(());

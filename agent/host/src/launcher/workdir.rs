@@ -19,6 +19,9 @@ use crate::volumes::VolumeDir;
 ///
 /// The agent writes an instance's file before it starts the unit, and [`repair_ownership`] waits for the lock. A start
 /// therefore either cancels the purge or runs after it.
+///
+/// # Errors
+/// Any file system error.
 pub fn purge(run_dir: &RunDir, data_dir: &Path, instance: &InstanceId) -> io::Result<()> {
     let volumes = VolumeDir::new(data_dir);
     let _lock = volumes.lock(FlockOperation::LockExclusive)?;

@@ -60,7 +60,10 @@ fn heartbeat(run_dir: &RunDir, mount_point: &Path) -> PathBuf {
 }
 
 /// Runs the monitor until it is killed. With `once`, syncs the runs whose hypervisors have exited, and returns.
-pub(crate) fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) -> io::Result<()> {
+///
+/// # Errors
+/// The account does not exist, or the run directory is inaccessible.
+pub fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) -> io::Result<()> {
     let ids = AccountIds::lookup(account, Some(KVM_GROUP)).map_err(io::Error::other)?;
     ids.join_groups().map_err(io::Error::other)?;
     // The storage may map root to an unprivileged user.

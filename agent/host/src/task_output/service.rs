@@ -12,7 +12,7 @@ use super::{Chunk, End, Frame, Kind, Stream, Writer, create_file, frame, read_fr
 use crate::files::fd_passing;
 
 /// A connection to the service. After a failure it discards the output, and the recording has no end.
-pub struct Recording(Option<UnixStream>);
+pub(crate) struct Recording(Option<UnixStream>);
 
 impl Recording {
     /// Creates the file `path`, and passes it to the service at `socket`.
@@ -40,6 +40,9 @@ impl Recording {
 }
 
 /// Serves the connection that systemd passes as standard input.
+///
+/// # Errors
+/// The connection fails, or sends a malformed message.
 pub fn run() -> io::Result<()> {
     serve(io::stdin().as_fd().try_clone_to_owned()?.into())
 }

@@ -73,7 +73,7 @@ pub(crate) fn await_owner(run_dir: &RunDir, id: &InstanceId) -> io::Result<()> {
 
 /// Releases the hold, however long a suspension or a migration delays that. The first attempt is made even without a
 /// hold, because a pause that has timed out may still have taken effect.
-pub(crate) fn end(run_dir: &RunDir, id: &InstanceId) {
+pub fn end(run_dir: &RunDir, id: &InstanceId) {
     let holds = Holds::of(run_dir, id);
     while let Err(error) = Connection::open(run_dir, id).and_then(|mut guest| holds.release(Hold::Backup, &mut guest)) {
         if !is_held(run_dir, id) {
