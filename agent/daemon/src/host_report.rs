@@ -21,12 +21,13 @@ use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::api::handlers::instance::call_server;
 use crate::config::Config;
 use crate::reconciler::pulse::Pulse;
-use crate::volume_status;
+use crate::volume_jobs::supervisor::Supervisor;
 
 mod certificates;
 mod clock;
 mod latency;
 mod space;
+pub mod volumes;
 mod watchdog;
 
 use clock::{ClockCheck, Offset};
@@ -67,9 +68,12 @@ pub fn observe<U: Units>(
     let of_space = watch::Sender::default();
     let of_watchdog = watch::Sender::default();
     problems.extend([of_space.subscribe(), of_watchdog.subscribe()]);
-    tasks.spawn(volume_status::run(handle.clone(), Arc::clone(units), config.clone(), api.clone(), of_volumes));
+
+    let supervisor = Supervisor::new(Arc::clone(units), config);
+    tasks.spawn(volumes::run(handle.clone(), config.clone(), api.clone(), supervisor, of_volumes));
     tasks.spawn(space::monitor(handle.clone(), Arc::clone(units), config.clone(), of_space));
     tasks.spawn(watchdog::monitor(handle.clone(), config.clone(), of_watchdog));
+
     Reporter {
         handle: handle.clone(),
         config: config.clone(),

@@ -19,5 +19,4 @@ pub mod telemetry;
 pub mod usage;
 pub mod vm_start;
 pub mod volume_jobs;
-mod volume_status;
 pub mod web;

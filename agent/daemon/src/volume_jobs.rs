@@ -10,9 +10,13 @@
 //! A job that is running according to its record, but is not locked, was killed. The agent then starts its unit again,
 //! which cleans up. Neither a closed terminal nor an agent restart affects a job.
 
+mod events;
 pub mod host;
+mod memory;
 pub mod plan;
+pub(crate) mod queued_backups;
 pub mod retry;
+pub(crate) mod supervisor;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;

@@ -10,7 +10,7 @@ use blixard_proto::api as proto;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 
-use crate::volume_status::copies;
+use crate::host_report::volumes::copies;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 

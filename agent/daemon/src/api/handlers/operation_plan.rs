@@ -28,7 +28,7 @@ use super::{drain, live_migration};
 use crate::api::middleware::audit;
 use crate::api::view::plans::{self, Drains};
 use crate::api::{Caller, Service, in_background, parse, refusal_status, refusal_status_in, to_status};
-use crate::volume_status::copies::UNCLEAN_COPY;
+use crate::host_report::volumes::copies::UNCLEAN_COPY;
 
 impl Service {
     pub(crate) async fn plan_request(&self, request: proto::PlanOperationRequest) -> Result<OperationPlan, Status> {
