@@ -1,6 +1,6 @@
 # The files that the package is built from. Test files are left out, so that editing them does not rebuild it.
 #
-# This uses only builtins, because tests/lib/check_sources.py evaluates it without nixpkgs.
+# This uses only builtins, because tests/packaging/check_sources.py evaluates it without nixpkgs.
 let
   # Regular expressions for the paths of files and directories, relative to this one.
   excluded = [

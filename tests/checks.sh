@@ -14,7 +14,7 @@ install_programs() (
 on_nix_files() { find . -name target -prune -o -name '*.nix' -exec "$@" {} +; }
 parses() { on_nix_files nix-instantiate --parse >/dev/null; }
 
-check_page_libraries() { install_page_libraries && python3 "$here/lib/check_vendor.py" "$page_libraries/node_modules"; }
+check_page_libraries() { install_page_libraries && python3 "$here/lints/check_vendor.py" "$page_libraries/node_modules"; }
 
 # tsc finds the libraries' types only in a node_modules above the scripts, so it checks a copy.
 check_page_types() {
@@ -39,18 +39,18 @@ static_checks() {
     skip "formatting of Nix" "cargo can't install nixfmt_rs here"
   fi
   check "rendered files match the NixOS module" "$here/render" --check
-  check "unit tests of the apps" python3 -m unittest discover --start-directory apps
+  check "unit tests of the apps" env PYTHONPATH=apps python3 -m unittest discover --start-directory apps/tests
   check "unit tests of the rig" python3 -m unittest discover --start-directory tests/rig
   if (need shellcheck=shellcheck); then
-    check "lint of scripts in apps" shellcheck apps/*.sh tests/lib/demo.sh
-    check "lint of scripts in modules" "$here/lib/lint_scripts"
+    check "lint of scripts in apps" shellcheck apps/*.sh tests/lib/demo.sh tests/fetch-inputs
+    check "lint of scripts in modules" "$here/lints/lint_scripts"
   else
     skip "lint of scripts in apps and modules" "shellcheck cannot be installed here"
   fi
   if install_python_tools; then
     check "lint of Python" "$python_tools/ruff" check --quiet
     check "type check of Python" "$python_tools/mypy"
-    check "names available to scenarios on NixOS" python3 "$here/lib/check_scenarios.py" "$python_tools/mypy"
+    check "names available to scenarios on NixOS" python3 "$here/lints/check_scenarios.py" "$python_tools/mypy"
   else
     skip "lint and type check of Python" "pip can't install ruff and mypy here"
   fi
@@ -64,7 +64,7 @@ static_checks() {
     skip "checks of the web UI" "npm is missing, or can't install typescript and prettier here"
   fi
   install_prometheus
-  check "alert rules" env PATH="$prometheus_tools:$PATH" promtool test rules "$here/lib/alerts.yml"
+  check "alert rules" env PATH="$prometheus_tools:$PATH" promtool test rules "$here/lints/alerts.yml"
   if run_cargo deny --version >/dev/null 2>&1; then
     # A new advisory must not fail an unrelated change, so the GitHub workflow checks those in a job of its own.
     check "dependencies" run_cargo deny --locked check bans licenses sources
@@ -75,10 +75,10 @@ static_checks() {
 
 evaluation_checks() {
   if nix-instantiate --find-file nixpkgs/nixos microvm/nixos-modules >/dev/null 2>&1; then
-    check "evaluation of the flake" "$here/lib/evaluate"
-    check "evaluation of surveyed hosts" python3 "$here/lib/check_survey.py"
+    check "evaluation of the flake" "$here/evaluation/run"
+    check "evaluation of surveyed hosts" python3 "$here/evaluation/check_survey.py"
   else
-    skip "evaluation of the flake and of surveyed hosts" "they need NIX_PATH=nixpkgs=DIR:microvm=DIR, with the sources in flake.lock"
+    skip "evaluation of the flake and of surveyed hosts" "they need nixpkgs: export NIX_PATH=\$(tests/fetch-inputs)"
   fi
 }
 
@@ -106,7 +106,7 @@ build_with() {
 
 list_rust_programs() {
   messages=$(shared_cargo test --no-run --message-format json-render-diagnostics) &&
-    printf '%s\n' "$messages" | python3 "$here/lib/rust_programs.py" >"$1"
+    printf '%s\n' "$messages" | python3 "$here/queue/rust_programs.py" >"$1"
 }
 
 # rust_program DIRECTORY COMMAND...: runs a test program as cargo would, but without waiting for cargo's lock.
@@ -125,7 +125,7 @@ prepare_rust_tests() {
     excluded=as_root_
     skip "the Rust tests named as_root_*" "they mount a file system, which requires root"
   fi
-  runner=$here/lib/like_nix_builder.py
+  runner=$here/packaging/like_nix_builder.py
   if ! bwrap --unshare-all --ro-bind / / true 2>/dev/null; then
     runner=env
     skip "a Nix builder's restrictions for the Rust tests" "this user cannot create user namespaces"
@@ -153,9 +153,9 @@ enqueue_rust_tests() {
 enqueue_packaging_checks() {
   enqueue "Rust doctests" shared_cargo test --no-fail-fast --doc
   enqueue "build of the benchmarks" lint shared_cargo build --bench '*'
-  enqueue "release tarball" "$here/lib/release" "$target/debug/blixard"
-  enqueue "source of the Nix package" python3 "$here/lib/check_sources.py"
-  enqueue "NixOS guests fit their test hosts" python3 "$here/lib/check_fit.py"
+  enqueue "release tarball" "$here/packaging/release" "$target/debug/blixard"
+  enqueue "source of the Nix package" python3 "$here/packaging/check_sources.py"
+  enqueue "NixOS guests fit their test hosts" python3 "$here/packaging/check_fit.py"
 }
 
 enqueue_next_level() {

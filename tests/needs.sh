@@ -101,7 +101,7 @@ install_release() {
   run_cargo build --release --locked
   prefix=$(mktemp -d)
   trap 'rm -rf "$prefix"' EXIT
-  "$here/lib/release" "${CARGO_TARGET_DIR:-target}/release/blixard" "$prefix"
+  "$here/packaging/release" "${CARGO_TARGET_DIR:-target}/release/blixard" "$prefix"
   export BLIXARD_BIN="$prefix/bin/blixard"
 }
 

@@ -21,7 +21,7 @@ report() { printf '%s\n' "$1" | tee -a "$results"; }
 
 # job PREREQUISITE NAME COMMAND...: prints a job for run_jobs. The command sees only exported variables.
 job() (
-  printf '%s\t' "$2" "$1" "$here/lib/job"
+  printf '%s\t' "$2" "$1" "$here/queue/job"
   shift 2
   IFS=$tab
   printf '%s\n' "$*"

@@ -46,8 +46,8 @@ jobs:
         run: |
           NIX_PATH=$(nix flake archive --json | jq -r '.inputs | "nixpkgs=\(.nixpkgs.path):microvm=\(.microvm.path)"')
           export NIX_PATH
-          python3 tests/lib/check_install.py
-          python3 tests/lib/check_flake.py
+          python3 tests/packaging/check_install.py
+          python3 tests/packaging/check_flake.py
 
   tests:
     name: ${{ matrix.command }}

@@ -15,8 +15,8 @@ let
   builds = {
     package = packages.blixard;
     inherit (packages) docs;
-    inherit (pkgs.callPackages ./rust.nix { inherit (packages) blixard; }) clippy rust-tests;
-    format = pkgs.callPackage ./format.nix { };
+    inherit (pkgs.callPackages ../packaging/rust.nix { inherit (packages) blixard; }) clippy rust-tests;
+    format = pkgs.callPackage ../lints/format.nix { };
   };
 
   onNixos = import ./nixos-tests.nix {
@@ -64,6 +64,6 @@ in
 {
   inherit (onNixos) demo;
   checks = builds // serialised;
-  tests = onNixos.tests // ofTemplate // import ./evaluation.nix { inherit microvm pkgs; };
+  tests = onNixos.tests // ofTemplate // import ../evaluation { inherit microvm pkgs; };
   nixosConfigurations = hosts;
 }

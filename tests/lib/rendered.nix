@@ -68,7 +68,7 @@ let
   # The measurements and the release compatibility test have hosts, but no scenario.py.
   directories = lib.attrsets.unionOfDisjoint (import ./scenarios.nix { inherit lib; }) {
     measure = ../measure;
-    released = ../released;
+    upgrade = ../upgrade;
   };
   hosts = lib.mapAttrs (
     _: directory:

@@ -198,7 +198,9 @@ fn dispatch(run_dir: &RunDir, command: &GateCommand) -> Result<ExitCode, GateErr
         GateCommand::CleanTask { name } => launcher::clean_task(run_dir, parse_task(name)?)?,
         GateCommand::TaskOutput => task_output::service::run().map_err(GateError::TaskOutput)?,
 
-        GateCommand::Trial { dnsmasq, name } => trial::sandbox::run(run_dir, name, dnsmasq).map_err(GateError::Trial)?,
+        GateCommand::Trial { dnsmasq, name } => {
+            trial::sandbox::run(run_dir, name, dnsmasq).map_err(GateError::Trial)?
+        }
         GateCommand::Isolate { command } => return Ok(trial::isolation::execute(command)),
 
         GateCommand::Taps(options) => service::run(run_dir, options).map_err(GateError::NetworkService)?,

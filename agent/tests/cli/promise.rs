@@ -1,10 +1,10 @@
 //! Backward compatibility: later versions keep every released interface and add no requirements to it.
 //!
-//! `released/` has one line per interface item, and each line must be true of the current tree. With `BLIXARD_RELEASE`
+//! `interfaces/` has one line per interface item, and each line must be true of the current tree. With `BLIXARD_RELEASE`
 //! set, the tests write the lines for new items. Edit a line by hand only when a range or pattern has been widened:
 //! the tests cannot verify that the wider one accepts everything the narrower one did.
 //!
-//! `apps/test_released.py` does the same for `apps.txt`.
+//! `apps/tests/test_released.py` does the same for `apps.txt`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ fn is_constraint(fact: &str) -> bool {
 }
 
 fn path(file: &str) -> PathBuf {
-    [env!("CARGO_MANIFEST_DIR"), "tests/cli/released", file].iter().collect()
+    [env!("CARGO_MANIFEST_DIR"), "tests/cli/interfaces", file].iter().collect()
 }
 
 fn released(file: &str) -> String {

@@ -12,8 +12,11 @@ const FAILURES: &str = "docs/reference/troubleshooting.md";
 
 /// Lists of the fields that a format has, and the section of `docs/reference/formats.md` about it; in the first, each line begins with the
 /// command that prints the field. A file is identified by the end of its path.
-const FIELDS: &[(&str, &str)] =
-    &[("released/json.txt", ""), ("released/config.txt", "config.toml"), ("released/manifest.txt", "manifest.json")];
+const FIELDS: &[(&str, &str)] = &[
+    ("interfaces/json.txt", ""),
+    ("interfaces/config.txt", "config.toml"),
+    ("interfaces/manifest.txt", "manifest.json"),
+];
 const STATUS: (&str, &str) = ("cli/status.json", "blixard status --json");
 /// The section of an output whose elements have the fields of `blixard status --json`, too.
 const WITH_STATUS: &str = "blixard vm show --json";
@@ -298,7 +301,7 @@ mod tests {
             let text = format!(
                 "## manifest.json\n```json\n{{ \"vms\": {{ \"web\": {{ \"runners\": [1] }} }} }}\n```\n{rows}\n"
             );
-            let listed = Source::new("agent/tests/cli/released/manifest.txt", "vms.web.requires.zone = \"a\"");
+            let listed = Source::new("agent/tests/cli/interfaces/manifest.txt", "vms.web.requires.zone = \"a\"");
             let [json, config] = [FIELDS[0].0, FIELDS[1].0].map(|path| Source::new(path, ""));
             let status = Source::new(STATUS.0, "{ \"leader\": 1 }");
             let text = format!("{text}## {}\n| `leader` | the leader |\n", STATUS.1);

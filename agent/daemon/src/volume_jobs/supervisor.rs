@@ -59,7 +59,10 @@ impl<U: Units> Supervisor<U> {
         let host = host.clone();
         let adoption = tokio::task::spawn_blocking(move || record_leftovers(&jobs, &volumes, &host));
         if let Ok(Ok(Err(error))) = tokio::time::timeout(timeout, adoption).await {
-            tracing::warn!(error = error_chain(&error), "cannot schedule the cleanup of an interrupted volume operation");
+            tracing::warn!(
+                error = error_chain(&error),
+                "cannot schedule the cleanup of an interrupted volume operation"
+            );
         }
     }
 

@@ -36,7 +36,7 @@ const SERVERS: [&str; 2] = ["beta", "gamma"];
 const MAX_TICKS: u32 = 1_000;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
-/// The feature levels whose fixtures `tests/released/record.py` has written.
+/// The feature levels whose fixtures `tests/upgrade/record.py` has written.
 const RECORDED_LEVELS: RangeInclusive<u64> = 7..=10;
 
 /// Returns the fixture directory of each release.
@@ -199,7 +199,7 @@ fn assert_level_6_state(state: &State) {
     assert!(state.events_after(0).any(|(_, event)| event.user().is_some()));
 }
 
-/// Asserts that the state has everything that `tests/released/record.py` created with this feature level.
+/// Asserts that the state has everything that `tests/upgrade/record.py` created with this feature level.
 fn assert_recorded_state(state: &State, level: u64) {
     assert_eq!(state.level(), Some(Level(level)));
     let mut expected = vec!["app-0", "mail-0", "solo-0", "web-0", "web-1"];

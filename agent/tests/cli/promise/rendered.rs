@@ -9,7 +9,7 @@ use blixard_core::types::Level;
 use blixard_daemon::config::Config;
 use clap::Parser as _;
 
-/// The hosts of `tests/released/nodes.nix`, with the hash and level that the released agent gave their manifests.
+/// The hosts of `tests/upgrade/nodes.nix`, with the hash and level that the released agent gave their manifests.
 const HOSTS: [(&str, &str, Level); 3] =
     [("alpha", "dc2604978f00", Level(5)), ("beta", "d5754584b597", Level(1)), ("gamma", "9185aab9b281", Level(1))];
 
@@ -35,7 +35,7 @@ fn the_files_of_a_released_module_are_accepted_and_keep_their_hash() {
 /// A different hash replaces the current manifest, and a higher feature level waits until all hosts are upgraded.
 #[test]
 fn an_unchanged_declaration_keeps_its_manifest() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/rendered/scenarios/released.json");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/rendered/scenarios/upgrade.json");
     let rendered: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     for (host, ..) in HOSTS {
         // A manifest that all hosts share is stored once.

@@ -2,7 +2,7 @@
 
 The apps and SSH are real. Nix cannot build here, so a stand-in provides systems, which install what the module has rendered.
 That includes NixOS's firewall.
-tests/lib/check_install.py follows the first steps with the real Nix.
+tests/packaging/check_install.py follows the first steps with the real Nix.
 """
 
 import re

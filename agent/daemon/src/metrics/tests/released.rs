@@ -15,7 +15,7 @@ use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::host;
 use crate::metrics::scrape::Scrape;
 
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/cli/released/metrics.txt");
+const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/cli/interfaces/metrics.txt");
 
 /// Returns a scrape in which every metric has a sample.
 fn scrape() -> String {

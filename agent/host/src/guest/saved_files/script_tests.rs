@@ -4,7 +4,7 @@ use std::process::Command;
 
 /// Defines the steps. `boot` empties the guest's file systems, and `new` and `released` run the two scripts.
 const GUEST: &str = r#"
-exec 3<modules/guest/saved-files.sh 4<tests/released/saved-files.sh
+exec 3<modules/guest/saved-files.sh 4<tests/upgrade/saved-files.sh
 for dir in /dev /sys/block /run /var /mnt; do mount -t tmpfs none $dir; done
 mknod /dev/null c 1 3 && mkdir /sys/block/vdz && cat <&3 >/dev/new && cat <&4 >/dev/released && cd /mnt
 printf '%-32767s\n' 'blixard-files 0 0 -' >/dev/vdz

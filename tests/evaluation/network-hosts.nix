@@ -24,7 +24,7 @@ let
   };
   alone =
     blixard:
-    import ./alone.nix { inherit lib pkgs; } {
+    import ../lib/alone.nix { inherit lib pkgs; } {
       imports = [ base ];
       services = { inherit blixard; };
     };

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A cargo runner that gives a test program the restrictions of the flake check `rust-tests`. Requires bubblewrap.
 
-    cargo test --workspace --config "target.'cfg(unix)'.runner = 'tests/lib/like_nix_builder.py'"
+    cargo test --workspace --config "target.'cfg(unix)'.runner = 'tests/packaging/like_nix_builder.py'"
 
 As in a Nix builder, the program has no capabilities, no /sys, only a loopback interface and only sh in /bin. It cannot use
 setuid bits or extended attributes. Its PATH has the programs of stdenv and of test-programs.json.
@@ -20,8 +20,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-LIB = Path(__file__).resolve().parent
-ROOT = LIB.parent.parent
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent.parent
 AS_ROOT = "as_root_"
 # Several times what the slowest program takes on two busy cores.
 LIMIT_SECONDS = 15 * 60
@@ -83,7 +83,7 @@ def seccomp_filter() -> int:
 
 def link_programs(directory: Path) -> list[str]:
     """Fills the directory with links to the declared programs, and returns the options that mount their targets."""
-    declared = json.loads((LIB / "test-programs.json").read_text())
+    declared = json.loads((HERE / "test-programs.json").read_text())
     parents = set[Path]()
     directory.mkdir()
     for name in STDENV.split() + [name for names in declared.values() for name in names]:

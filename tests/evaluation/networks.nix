@@ -16,7 +16,7 @@ let
   assigned =
     replicas: range: gateway: dns:
     let
-      host = import ./alone.nix { inherit lib pkgs; } {
+      host = import ../lib/alone.nix { inherit lib pkgs; } {
         networking.hostName = "alpha";
         services.blixard = blixard // {
           networks.default = {

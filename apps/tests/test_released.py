@@ -8,7 +8,7 @@ from pathlib import Path
 import deploy
 import survey
 
-RELEASED = Path(__file__).resolve().parent.parent / "agent/tests/cli/released/apps.txt"
+RELEASED = Path(__file__).resolve().parents[2] / "agent/tests/cli/interfaces/apps.txt"
 REQUIRED = "must be given"
 
 

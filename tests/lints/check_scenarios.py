@@ -7,8 +7,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-LIB = Path(__file__).parent
-TESTS = LIB.parent
+HERE = Path(__file__).parent
+TESTS = HERE.parent
 # Scenarios have no type annotations.
 FOUND = ["arg-type", "attr-defined", "call-arg", "name-defined"]
 
@@ -36,12 +36,12 @@ def script(claim: Path) -> str:
 
 def main(mypy: str) -> int:
     directories = {path.name: path for path in TESTS.glob("scenarios/*/*")}
-    claims = [directories[name] for name in json.loads((LIB / "on-nixos.json").read_text())]
-    foreign = methods(TESTS / "rig/machine.py", TESTS / "rig/host.py") - methods(LIB / "nixos_driver.pyi")
+    claims = [directories[name] for name in json.loads((TESTS / "lib/on-nixos.json").read_text())]
+    foreign = methods(TESTS / "rig/machine.py", TESTS / "rig/host.py") - methods(HERE / "nixos_driver.pyi")
     with tempfile.TemporaryDirectory() as scratch:
         for claim in claims:
             Path(scratch, f"{claim.name}.py").write_text(script(claim))
-        Path(scratch, "mypy.ini").write_text(f"[mypy]\ncheck_untyped_defs = true\nmypy_path = {LIB}\n")
+        Path(scratch, "mypy.ini").write_text(f"[mypy]\ncheck_untyped_defs = true\nmypy_path = {HERE}\n")
         command = [mypy, "--config-file", f"{scratch}/mypy.ini", "--no-error-summary", scratch]
         said = subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
     faults = [line.removeprefix(f"{scratch}/") for line in said if any(f"[{code}]" in line for code in FOUND)]

@@ -26,7 +26,7 @@ let
   };
   onHost =
     modules:
-    import ./alone.nix { inherit lib pkgs; } {
+    import ../lib/alone.nix { inherit lib pkgs; } {
       imports = modules;
       networking.hostName = "alpha";
       services.blixard = {

@@ -404,7 +404,7 @@ let
   evaluated = evaluatedOn { };
   evaluatedOn =
     host: blixard:
-    import ./alone.nix { inherit lib pkgs; } {
+    import ../lib/alone.nix { inherit lib pkgs; } {
       imports = [ host ];
       # Users write host names like this. The cluster uses lower case.
       networking.hostName = "Alpha";

@@ -12,7 +12,7 @@ import unittest
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(REPOSITORY / "apps"))
+sys.path[:0] = [str(REPOSITORY / "apps"), str(REPOSITORY / "apps/tests")]
 
 from test_facts import ADDRESS, link  # noqa: E402
 from test_layouts import KEPT, REFUSED, ROOT, host, surveyed  # noqa: E402

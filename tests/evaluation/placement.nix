@@ -7,7 +7,7 @@
 let
   manifest =
     blixard:
-    (import ./alone.nix { inherit lib pkgs; } { services.blixard = blixard; })
+    (import ../lib/alone.nix { inherit lib pkgs; } { services.blixard = blixard; })
     .services.blixard.rendered.manifest;
   vm = {
     runners = [ "/nix/store/${lib.concatStrings (lib.genList (_: "0") 32)}-a" ];

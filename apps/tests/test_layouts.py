@@ -1,6 +1,6 @@
 """The layouts of public NixOS hosts, each under the name of its GitHub repository. Names and missing details are made up.
 
-tests/lib/check_survey.py evaluates the same layouts with nixpkgs.
+tests/evaluation/check_survey.py evaluates the same layouts with nixpkgs.
 """
 
 import json

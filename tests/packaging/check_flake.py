@@ -1,6 +1,6 @@
 """Runs `nix flake check --no-build` and `nix flake show` in pure mode on a fresh store, and limits their memory.
 
-    NIX_PATH=nixpkgs=DIR:microvm=DIR python3 tests/lib/check_flake.py
+    NIX_PATH=nixpkgs=DIR:microvm=DIR python3 tests/packaging/check_flake.py
 """
 
 import os

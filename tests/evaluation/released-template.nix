@@ -8,7 +8,7 @@
   microvm,
 }:
 let
-  inputs = import ../lib/template-inputs.nix { inherit lib microvm pkgs; };
+  inputs = import ./template-inputs.nix { inherit lib microvm pkgs; };
   check =
     name: template:
     let

@@ -22,12 +22,12 @@ builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   shutdown-order = ./shutdown-order.nix;
   small-sites = ./small-sites.nix;
   refusals = ./refusals.nix;
-  released-guests = ../released/guests.nix;
+  released-guests = ./released-guests.nix;
 }
 // import ./examples.nix arguments
 // import ./guests.nix arguments
-// import ../released/runners.nix arguments
-// import ../released/template.nix arguments
+// import ./released-runners.nix arguments
+// import ./released-template.nix arguments
 // {
   networks = pkgs.callPackage ./networks.nix { };
   placement = pkgs.callPackage ./placement.nix { };

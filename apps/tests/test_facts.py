@@ -18,7 +18,7 @@ def link(name, *addresses, kind=None, **fields):
 
 def sections_of(links=(), routes4=(), routes6=(), **texts):
     """Returns every section that survey.sh prints."""
-    names = re.findall(r"^section ([\w-]+)", Path(__file__).with_name("survey.sh").read_text(), re.MULTILINE)
+    names = re.findall(r"^section ([\w-]+)", (Path(__file__).parents[1] / "survey.sh").read_text(), re.MULTILINE)
     sections = dict.fromkeys(names, "") | dict.fromkeys(["cpus", "disk-mib", "memory-kib", "ssh-port"], "22")
     sections |= {"links": json.dumps(links), "routes4": json.dumps(routes4), "routes6": json.dumps(routes6)}
     return sections | {"release": "26.05"} | {key.replace("_", "-"): text for key, text in texts.items()}
