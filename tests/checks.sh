@@ -141,9 +141,9 @@ enqueue_rust_tests() {
   cpus=$((($(nproc) + 1) / 2))
   while IFS=$tab read -r name directory program; do
     listed=$("$program" "$@" --list --format terse) && [ -z "$listed" ] && continue
-    # The tests of the core only compute. Most others wait for agents that are nearly idle.
+    # The tests of the core and the model only compute. Most others wait for agents that are nearly idle.
     case $name in
-      core/*) threads=$cpus ;;
+      core/* | model/*) threads=$cpus ;;
       *) threads=$((3 * cpus)) ;;
     esac
     enqueue "Rust tests of $name$suffix" rust_program "$directory" "$runner" "$program" "$@" --test-threads "$threads"

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use blixard_core::types::Level;
-use blixard_core::{limits, untrusted};
 use blixard_daemon::agent::{self, AgentOptions};
+use blixard_model::types::Level;
+use blixard_model::{limits, untrusted};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::client::{self, follow, remote};

@@ -8,8 +8,8 @@ pub mod wait;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use blixard_core::command::TraceParent;
 use blixard_daemon::telemetry::traces;
+use blixard_model::command::TraceParent;
 use blixard_proto::api::SUDO_USER;
 pub use blixard_proto::client::{Client, Connection};
 use blixard_proto::client::{Interceptor, SocketError, connect_local, new_client};

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use blixard_core::types::{NodeName, VmName};
+use blixard_model::types::{NodeName, VmName};
 use blixard_proto::api as proto;
 use clap::{Arg, ArgAction, Args as _, Command, FromArgMatches as _};
 use clap_complete::Shell;

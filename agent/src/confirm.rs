@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 
-use blixard_core::{limits, untrusted};
+use blixard_model::{limits, untrusted};
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{AcceptedDowntime, OperationPlan, PlanOperationRequest, PlanStep};
 use blixard_proto::compat::is_outdated_agent;
@@ -14,8 +14,7 @@ use clap::Args;
 
 use crate::client::Client;
 use crate::error::CliError;
-use crate::options::LiveOptions;
-use crate::options::OutputFormat;
+use crate::options::{LiveOptions, OutputFormat};
 use crate::output::plan::{self, write_err};
 
 const DRY_RUN: &str = "dry run: nothing was changed";

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use blixard_cluster::pki::user::UserError;
-use blixard_core::manifest::ManifestError;
-use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_daemon::agent::recovery::RecoveryError;
 use blixard_daemon::config::ConfigError;
 use blixard_host::fence::{self, FenceError};
 use blixard_host::import::adopt::AdoptError;
 use blixard_host::import::{ImportError, SourceError};
+use blixard_model::manifest::ManifestError;
+use blixard_model::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_proto::client::{self, rpc_message};
 use blixard_volume_job::{DivergeError, RecordError, StartError};
 

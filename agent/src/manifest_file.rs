@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use blixard_core::limits;
-use blixard_core::manifest::{Manifest, strip_bom};
+use blixard_model::limits;
+use blixard_model::manifest::{Manifest, strip_bom};
 use blixard_sys::input;
 
 use crate::error::CliError;

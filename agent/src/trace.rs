@@ -1,8 +1,8 @@
 //! The root span of a command's trace.
 
-use blixard_core::command::TraceParent;
 use blixard_daemon::config::Collector;
 use blixard_daemon::telemetry::traces::{self, Span};
+use blixard_model::command::TraceParent;
 use blixard_sys::error_chain;
 
 use crate::error::CliResult;

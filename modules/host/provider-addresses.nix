@@ -1,6 +1,6 @@
 # The floating addresses that a provider routes to their holder, and the units that ask it to.
 #
-# The network service starts a unit while this host holds its address; see agent/host/src/net/apply/provider_routes.rs.
+# The network service starts a unit while this host holds its address; see agent/net/src/apply/provider_routes.rs.
 {
   config,
   lib,

@@ -17,12 +17,12 @@ let
   inherit (cfg.tunnel) port;
 
   tunnel = "blixard0";
-  # Of the probes and of VXLAN; see agent/core/src/network.rs.
+  # Of the probes and of VXLAN; see agent/model/src/network.rs.
   innerPorts = [
     7426
     7427
   ];
-  # Port 53 is redirected to the other one, except by a package of 0.3.0; see agent/host/src/net/plan/private/dns.rs.
+  # Port 53 is redirected to the other one, except by a package of 0.3.0; see agent/net/src/plan/private/dns.rs.
   dnsPorts = [
     53
     7428

@@ -26,7 +26,7 @@ AS_ROOT = "as_root_"
 # Several times what the slowest program takes on two busy cores.
 LIMIT_SECONDS = 15 * 60
 TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", str(LIMIT_SECONDS)]
-# The tests of the core never wait. They run in the background, where their wall time depends on the other jobs.
+# The tests of the core and the model never wait. They run in the background, where other jobs affect their wall time.
 CPU_LIMIT = [shutil.which("prlimit") or "prlimit", f"--cpu={LIMIT_SECONDS}"]
 # bubblewrap does not wait for its own first process, so the CPU time of the tests would not be counted.
 FIRST_PROCESS = ["--as-pid-1", "/bin/sh", "-c", '"$@"; exit', "sh"]
@@ -118,7 +118,7 @@ def run_restricted(program: Path, arguments: list[str]) -> int:
     environment |= {"HOME": "/build", "TMPDIR": "/build", "PATH": "/inputs/path", "TERM": "xterm-256color", "TZ": "UTC"}
     bwrap = shutil.which("bwrap") or sys.exit("cannot find bwrap\nhint: install bubblewrap")
     rules = seccomp_filter()
-    limit = CPU_LIMIT if Path.cwd().name == "core" else TIMEOUT
+    limit = CPU_LIMIT if Path.cwd().name in ("core", "model") else TIMEOUT
     with tempfile.TemporaryDirectory(prefix="blixard-builder-") as scratch:
         command = [
             *limit, bwrap, "--unshare-user", "--unshare-ipc", "--unshare-net", "--unshare-pid", "--unshare-uts",

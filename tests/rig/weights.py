@@ -33,7 +33,7 @@ WEIGHTS: dict[str, float] = {
 }
 
 # These jobs only compute, and have no deadline. The rig's hosts have eight times their priority, so they delay no scenario.
-BACKGROUND = ["build of *", "Rust tests of core/*", "Rust doctests"]
+BACKGROUND = ["build of *", "Rust tests of core/*", "Rust tests of model/*", "Rust doctests"]
 
 
 def is_background(name: str) -> bool:

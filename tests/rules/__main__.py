@@ -1,4 +1,4 @@
-"""Sends real packets through the rulesets in agent/host/tests/network. It needs root, and takes unittest's options."""
+"""Sends real packets through the rulesets in agent/net/tests/network. It needs root, and takes unittest's options."""
 
 import sys
 import unittest

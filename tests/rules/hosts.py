@@ -1,4 +1,4 @@
-"""The links and guests of the hosts in agent/host/tests/network/hosts.rs, which each test gets anew."""
+"""The links and guests of the hosts in agent/net/tests/network/hosts.rs, which each test gets anew."""
 
 import contextlib
 import json
@@ -11,7 +11,7 @@ from image import image
 from namespaces import Namespace, isolate
 from traffic import Peer, delivered
 
-GOLDEN = Path(__file__).resolve().parents[2] / "agent/host/tests/network"
+GOLDEN = Path(__file__).resolve().parents[2] / "agent/net/tests/network"
 # The machine's nft may be too old for the rules, so they get that of the rig's hosts.
 HOST_ROOT = image() / "root"
 ALPHA = "192.168.1.1"

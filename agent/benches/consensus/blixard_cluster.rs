@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::NodeIdentity;
-use blixard_core::command::{Reply, Request};
-use blixard_core::manifest::Manifest;
 use blixard_core::state::SESSION_WINDOW;
-use blixard_core::types::{ClientId, VmName};
+use blixard_model::command::{Reply, Request};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{ClientId, VmName};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{ExplainRequest, Freshness, ManifestRequest, StatusReply};
 use blixard_testkit::channel::connect;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use blixard_core::types::LeaseTerms;
+use blixard_model::types::LeaseTerms;
 use blixard_proto::api::StatusReply;
 use blixard_testkit::bench_report::{Samples, micros};
 use blixard_testkit::machine_load::{cpu_of, pause};

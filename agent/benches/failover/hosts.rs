@@ -7,13 +7,12 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use blixard_core::fence::{FenceReply, FenceRequest, Stage};
-use blixard_core::reconcile::UnitChange;
-use blixard_core::types::{BootTime, LeaseTerms, NodeEpoch};
-use blixard_core::unit::{Observed, ObservedVm, UnitPhase, Usage, VmUnit};
 use blixard_daemon::agent::AgentOptions;
 use blixard_host::fence::{self, FenceSettings};
 use blixard_host::systemd::{Units, UnitsError, call_fence};
+use blixard_model::fence::{FenceReply, FenceRequest, Stage};
+use blixard_model::types::{BootTime, LeaseTerms, NodeEpoch};
+use blixard_model::unit::{Observed, ObservedVm, UnitChange, UnitPhase, Usage, VmUnit};
 use blixard_sys::boot_time;
 use blixard_testkit::address::free_address;
 use blixard_testkit::machine_load::pause;

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{Hash, LeaseTerms};
+use blixard_cluster::server::TICK;
+use blixard_model::types::{Hash, LeaseTerms};
 use blixard_proto::api::StatusReply;
 use blixard_testkit::bench_report::Samples;
 use blixard_testkit::machine_load::pause;
@@ -14,7 +15,6 @@ use crate::Part;
 use crate::row::Row;
 use crate::servers::Servers;
 use crate::workers::Workers;
-use blixard_cluster::server::TICK;
 
 /// Settling time before the manifest is applied.
 const SETTLE: Duration = Duration::from_secs(10);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use blixard_core::types::{BootTime, LeaseTerms};
+use blixard_model::types::{BootTime, LeaseTerms};
 use blixard_testkit::bench_report::{Samples, millis};
 
 use crate::Part;

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use blixard_cluster::pki::{Authority, NodeIdentity, NodeKey, random};
-use blixard_core::command::{Command, CommandResponse, NewNode, NodeInfo as Offered, Reply, Request};
 use blixard_core::state::SESSION_WINDOW;
-use blixard_core::types::{Address, ClientId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources};
+use blixard_model::command::{Command, CommandResponse, NewNode, NodeInfo as Offered, Reply, Request};
+use blixard_model::types::{Address, ClientId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources};
 use blixard_proto::peer::{
     FollowReply, FollowRequest, LeaseReply, LeaseRequest, RenewReply, RenewRequest, lease_reply, renew_reply,
 };

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 
 /// A disk is slow after two syncs in a row of the first duration, or one of the second.
 const SLOW_SYNC: Duration = Duration::from_millis(300);

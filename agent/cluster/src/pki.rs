@@ -25,7 +25,7 @@ mod verify;
 use std::fmt;
 
 pub use authority::{Authority, AuthorityError, anchor_of};
-use blixard_core::types::{ClusterEpoch, ClusterId, NodeId, Timestamp};
+use blixard_model::types::{ClusterEpoch, ClusterId, NodeId, Timestamp};
 pub use clock::Clock;
 pub use host_key::{HostKey, HostKeyError, verify_signature};
 pub use lookalikes::InvisibleDifference;

@@ -10,14 +10,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use blixard_core::command::{Command, CommandResponse};
 use blixard_core::driver::{
     self, Driver, Install, Message, Proposals, RefusedMessage, Role, SoftState, TransferReason,
 };
-use blixard_core::format;
 use blixard_core::lease::{Grants, Liveness};
 use blixard_core::state::State;
-use blixard_core::types::{ClientId, Level, NodeId, RaftId, Term};
+use blixard_model::command::{Command, CommandResponse};
+use blixard_model::format;
+use blixard_model::types::{ClientId, Level, NodeId, RaftId, Term};
 use blixard_sys::boot_time;
 use raft::eraftpb::MessageType;
 use tokio::sync::mpsc::{Receiver, channel};

@@ -19,9 +19,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use backup::{BackupError, BackupHeader, read as read_backup, write as write_backup};
+use blixard_core::REPLACE_NODE_HINT;
 use blixard_core::driver::{Checkpoint, CommitOnDisk};
 use blixard_core::state::{RowChange, Table};
-use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
+use blixard_model::NEWER_AGENT_HINT;
 pub use dir::{FsStoreDir, StoreDir, StoreFile};
 use layout::Layout;
 use redb::{

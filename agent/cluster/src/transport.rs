@@ -44,11 +44,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use blixard_core::driver::Position;
-use blixard_core::types::{
+use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
+use blixard_model::types::{
     Address, ClusterEpoch, ClusterId, Hash, Level, NodeId, NodeName, NodeRole, PublicKey, RaftId, SecretId, Server,
     Timestamp, TokenId,
 };
-use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 pub use bootstrap::{BootstrapDecision, TwoClusters, decide};
 pub use connect::ConnectError;
 pub use directory::{Member, MemberDirectory};

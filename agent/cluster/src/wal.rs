@@ -15,9 +15,10 @@ mod segment;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use blixard_core::REPLACE_NODE_HINT;
 use blixard_core::driver::wire::DecodeError;
 use blixard_core::driver::{LogStore, Position, hard_state_after_snapshot};
-use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
+use blixard_model::NEWER_AGENT_HINT;
 pub use disk::{Disk, DiskFile, WalDir};
 use raft::eraftpb::{Entry, HardState};
 use segment::{Defect, Header, Item};

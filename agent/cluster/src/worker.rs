@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use blixard_core::state::{Assignment, State};
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::{oneshot, watch};
 
@@ -305,8 +305,8 @@ enum StreamEnd {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, NewNode};
-    use blixard_core::types::{ClusterId, Hash, Level, NodeRole, Term, Timestamp};
+    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::types::{ClusterId, Hash, Level, NodeRole, Term, Timestamp};
     use futures_util::FutureExt as _;
 
     use super::*;

@@ -55,10 +55,10 @@ pub use ready_batch::{
 pub use recovered::{Position, Recovered, StartError, hard_state_after_snapshot};
 pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings, TICK};
 pub use snapshot::Checkpoint;
-pub use status::{CAUGHT_UP_ENTRIES, Peer, PeerDisk, Role, SoftState, Status};
+pub use status::{CAUGHT_UP_ENTRIES, DriverStatus, Peer, PeerDisk, Role, SoftState};
 pub use transfer::{Transfer, TransferReason, successor};
 
-use crate::types::{LeaseTerms, RaftId};
+use blixard_model::types::{LeaseTerms, RaftId};
 
 /// One server's Raft instance: takes ticks, messages and proposals, and produces [`ReadyBatch`]es.
 pub struct Driver {

@@ -17,11 +17,12 @@ use std::collections::BTreeSet;
 
 pub use voters::{Voters, is_working_server};
 
-use crate::driver::{Membership, MembershipChange, Status, successor};
-use crate::manifest::MAX_SERVERS;
+use blixard_model::manifest::MAX_SERVERS;
+use blixard_model::types::{NodeId, NodeRole, RaftId};
+
+use crate::driver::{DriverStatus, Membership, MembershipChange, successor};
 use crate::schedule::awaited_copies;
 use crate::state::{Node, State};
-use crate::types::{NodeId, NodeRole, RaftId};
 
 /// The leader's next step towards the desired set of servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,7 +120,7 @@ impl Candidate {
 pub fn next_step(
     state: &State,
     own: RaftId,
-    status: &Status,
+    status: &DriverStatus,
     is_lost: impl Fn(NodeId) -> bool,
 ) -> Option<MembershipStep> {
     let servers = &status.membership;
@@ -168,11 +169,11 @@ fn is_emptied(state: &State, id: NodeId, node: &Node) -> bool {
     node.leaving && state.is_empty(id) && awaited_copies(state, id).next().is_none()
 }
 
-fn is_working(status: &Status, own: RaftId, raft: RaftId) -> bool {
+fn is_working(status: &DriverStatus, own: RaftId, raft: RaftId) -> bool {
     raft == own || status.peers.iter().any(|peer| peer.id == raft && peer.is_working())
 }
 
-fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status) -> Option<MembershipStep> {
+fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &DriverStatus) -> Option<MembershipStep> {
     let voters = &status.membership.voters;
     if id == own {
         let targets = status.peers.iter().filter(|peer| voters.contains(&peer.id) && staying.contains(&peer.id));
@@ -187,7 +188,7 @@ fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status)
 ///
 /// # Errors
 /// Returns a user-facing message if the transfer is not possible.
-pub fn transfer_target(state: &State, to: Option<NodeId>, status: &Status) -> Result<RaftId, String> {
+pub fn transfer_target(state: &State, to: Option<NodeId>, status: &DriverStatus) -> Result<RaftId, String> {
     let voters = || status.peers.iter().filter(|peer| status.membership.voters.contains(&peer.id));
     let Some(node) = to else {
         return successor(voters())

@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory};
+use blixard_model::command::{
+    Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory,
+};
+use blixard_model::types::{Exit, Failover, Generation, InstanceId, Level, NodeId, TaskId, Timestamp};
+use blixard_model::unit::{DiskFault, Observed, ObservedTask, ObservedVm, TaskUnit, UnitChange, UnitPhase, Unready};
+
 use crate::membership::is_working_server;
 use crate::schedule::maintenance::reboots::quorum_blocker;
-use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
-use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
-use crate::unit::{DiskFault, Incoming, Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
+use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task};
 
 mod exits;
 mod health;
@@ -16,7 +19,7 @@ mod migrations;
 mod replication_orders;
 mod starts;
 
-pub use health::{CheckTarget, liveness_checks, readiness_checks};
+pub use health::{liveness_checks, readiness_checks};
 pub use migration_orders::migration_orders;
 use migrations::Verdict;
 pub use migrations::report_reception;
@@ -101,7 +104,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
             observed.tasks.get(id).is_none_or(|task| task.phase == UnitPhase::Inactive && task.last_exit.is_none());
         // A task is started only after it was reported as running, and only by the agent process that reported it. So
         // it never runs twice.
-        if task.phase == Some(TaskPhase::Running) && untouched && attempts.claimed.contains(id) {
+        if task.phase == Some(TaskPhase::Running) && untouched && attempts.reported_running.contains(id) {
             let unit = TaskUnit {
                 task: *id,
                 command: task.spec.command.clone(),
@@ -216,7 +219,7 @@ pub struct KnownAttempts {
     /// The generations of the starts and updates among `failures`. Their errors say nothing about a later generation.
     pub failed_generations: BTreeMap<InstanceId, Generation>,
     /// Tasks that this agent has reported as running since it started.
-    pub claimed: BTreeSet<TaskId>,
+    pub reported_running: BTreeSet<TaskId>,
     /// Instances that cannot be updated live and must restart, with the affected generation and the reason.
     pub restarts: BTreeMap<InstanceId, (Generation, String)>,
 }
@@ -308,7 +311,7 @@ pub fn report(
         let is_new_exit = last_exit.is_some() && last_exit != state.instances().get(id)?.last_exit();
         // This needs no report of its own before the guest runs, and a guest must not migrate before that.
         let is_booting = phase == InstancePhase::Starting || observed.booting.contains(id);
-        let is_known = !is_booting && state.level() >= Some(crate::migration::SINCE);
+        let is_known = !is_booting && state.level() >= Some(blixard_model::migration::SINCE);
         let mobility = observed.mobility.get(id).copied().filter(|_| is_known);
         let is_news = is_new_exit || (mobility != placement.mobility && !placement.stopping);
         let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends, last_exit, mobility };
@@ -323,8 +326,8 @@ pub fn report(
             return task.phase.filter(|_| is_gone).map(|phase| TaskReport { task: *id, phase, message: String::new() });
         }
         let message = attempts.failure(&id.to_string());
-        let claimed = attempts.claimed.contains(id);
-        let phase = task_phase(observed.tasks.get(id), task.phase.is_none() || claimed, !message.is_empty());
+        let reported_running = attempts.reported_running.contains(id);
+        let phase = task_phase(observed.tasks.get(id), task.phase.is_none() || reported_running, !message.is_empty());
         let (phase, message) = match phase {
             TaskPhase::Ended(exit) => {
                 (TaskPhase::Ended(exits::at_level(state, exit)), exits::lost_cause(state, exit).unwrap_or(message))
@@ -424,44 +427,6 @@ fn tasks_here(node: NodeId, state: &State) -> impl Iterator<Item = (&TaskId, &Ta
 pub struct UnitAction {
     pub change: UnitChange,
     pub reason: Reason,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum UnitChange {
-    /// Stop the unit, wait until its processes are gone, then remove its file, limits and GC root.
-    StopVm(InstanceId),
-    /// Write the file, set the limits, start the unit and wait for the job. The runner is already in the store. An
-    /// automatic instance needs the fence's permission for its placement's epoch. An instance with volumes starts only
-    /// if they exist or are due to be created.
-    StartVm(VmUnit, NodeEpoch, Option<Volumes>),
-    /// Rewrite the file and set the limits of a unit that keeps running. If the runner differs, the guest first
-    /// switches to that runner's system.
-    UpdateVm(VmUnit, NodeEpoch),
-    /// Like `StartVm`, with a hypervisor that is on hold and waits for the guest of a migration.
-    ReceiveVm(VmUnit, NodeEpoch, Incoming),
-    /// Like `StopVm`, but kill the hypervisor at once. Do nothing if it is no longer on hold for this migration.
-    DiscardVm(InstanceId, Attempt),
-    /// Move the volumes created by this generation aside, to make way for new ones.
-    SetAside(InstanceId, Generation),
-    StopTask(TaskId),
-    StartTask(TaskUnit),
-}
-
-impl UnitChange {
-    pub const fn is_stop(&self) -> bool {
-        matches!(self, Self::StopVm(_) | Self::DiscardVm(..) | Self::StopTask(_))
-    }
-
-    pub const fn operation(&self) -> &'static str {
-        match self {
-            Self::StopVm(_) | Self::StopTask(_) => "stop",
-            Self::StartVm(..) | Self::StartTask(_) => "start",
-            Self::UpdateVm(..) => "update",
-            Self::ReceiveVm(..) => "receive",
-            Self::DiscardVm(..) => "discard",
-            Self::SetAside(..) => "set aside",
-        }
-    }
 }
 
 /// Why a unit is changed; logged with the action.

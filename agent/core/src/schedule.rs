@@ -11,11 +11,11 @@
 //! The leader has other work, such as sending heartbeats. So a [`Pass`] over all unsettled items runs in slices, and
 //! each slice sees the effects of the previous ones.
 
+use blixard_model::command::Command;
+use blixard_model::types::{Failover, Generation, InstanceId, NodeId, Timestamp};
 use policy::{reports, spread};
 
-use crate::command::Command;
 use crate::state::{Placement, State, TRANSIT_SINCE};
-use crate::types::{Failover, Generation, InstanceId, NodeId, Timestamp};
 
 mod clock;
 pub mod floating;

@@ -7,24 +7,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use packed::Packed;
-use serde::{Deserialize, Serialize};
-use sessions::SessionLookup;
-
-use crate::command::{
+use blixard_model::command::{
     Command, CommandResponse, Downtime, Entry, NewNode, NodeInfo, Reply, RunnersDigest, SavedFiles, User,
     VolumeDirectory,
 };
-use crate::fence::SuspensionId;
-use crate::format;
-use crate::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
-use crate::network::Directory;
-use crate::refusal::Refusal;
-use crate::service::floating::Holder;
-use crate::types::{
+use blixard_model::fence::SuspensionId;
+use blixard_model::format;
+use blixard_model::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
+use blixard_model::network::Directory;
+use blixard_model::refusal::Refusal;
+use blixard_model::service::floating::Holder;
+use blixard_model::types::{
     Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, HostSlot, InstanceId, Level, NodeId, NodeName,
     NodeRole, RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, UserName, VmName,
 };
+use packed::Packed;
+use serde::{Deserialize, Serialize};
+use sessions::SessionLookup;
 
 mod assignment;
 mod cached;
@@ -67,11 +66,10 @@ pub use index::queue::QueueOrder;
 pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;
 pub use storage::shared::STORAGE_IDS_SINCE;
-pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation, Volumes};
+pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::fencing::FencingRecord;
-pub use workload::health::Health;
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
 pub use workload::manifests::{MAX_LISTED_MANIFESTS, ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;
@@ -154,14 +152,14 @@ pub struct Cluster {
     /// The number of servers listed in the bootstrap host's configuration, and so expected to join.
     pub listed_servers: usize,
     /// The identity of the shared storage on which the first VM that needed each mount point was placed.
-    #[serde(default, with = "crate::format::since_8")]
+    #[serde(default, with = "blixard_model::format::since_8")]
     pub storage_ids: BTreeMap<String, Hash>,
-    #[serde(default, with = "crate::format::since_8")]
+    #[serde(default, with = "blixard_model::format::since_8")]
     pub shutdown: Option<Shutdown>,
     /// The internal addresses of services.
-    #[serde(default, with = "crate::format::since_9")]
+    #[serde(default, with = "blixard_model::format::since_9")]
     pub service_addresses: BTreeMap<VmName, Ipv4Addr>,
-    #[serde(default, with = "crate::format::since_9")]
+    #[serde(default, with = "blixard_model::format::since_9")]
     pub floating: BTreeMap<Ipv4Addr, Holder>,
 }
 

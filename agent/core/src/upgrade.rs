@@ -17,8 +17,9 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::types::{Level, NodeId};
+
 use crate::state::State;
-use crate::types::{Level, NodeId};
 
 /// What an agent reports about itself to the leader. It must be sent again to every new leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

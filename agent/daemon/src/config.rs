@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits::{CONFIG_FILE, Excess, check_labels};
-use blixard_core::manifest::{strip_bom, with_upgrade_hint};
-use blixard_core::types::{Address, Hypervisor, Labels, NodeName, NodeRole, Resources, Server, TrustAnchor};
-use blixard_core::untrusted::abbreviate_lines;
+use blixard_model::limits::{CONFIG_FILE, Excess, check_labels};
+use blixard_model::manifest::{strip_bom, with_upgrade_hint};
+use blixard_model::types::{Address, Hypervisor, Labels, NodeName, NodeRole, Resources, Server, TrustAnchor};
+use blixard_model::untrusted::abbreviate_lines;
 use blixard_sys::input;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};

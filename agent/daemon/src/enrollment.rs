@@ -13,9 +13,9 @@ use blixard_cluster::transport::{
     BootstrapDecision, JoinParams, Joined, Member, MemberDirectory, ProbeResult, TwoClusters, decide, join,
     join_declared, probe_servers, redeem,
 };
-use blixard_core::NEWER_AGENT_HINT;
-use blixard_core::command::{Command, NewNode};
-use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, RaftId, TrustAnchor};
+use blixard_model::NEWER_AGENT_HINT;
+use blixard_model::command::{Command, NewNode};
+use blixard_model::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, RaftId, TrustAnchor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::config::Config;

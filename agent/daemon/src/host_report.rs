@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
-use blixard_core::types::{NodeId, NodeName};
 use blixard_host::systemd::Units;
+use blixard_model::types::{NodeId, NodeName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::rpc::Rpc;
 use futures_util::future::select_all;

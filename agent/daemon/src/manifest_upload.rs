@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::command::{Command, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Hash, Level};
-use blixard_core::{format, limits};
+use blixard_model::command::{Command, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Hash, Level};
+use blixard_model::{format, limits};
 use fastcdc::v2020::FastCDC;
 
 /// The largest encoded manifest that is submitted in one log entry if the cluster does not support parts.

@@ -11,9 +11,9 @@ use axum::Router;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use blixard_core::types::NodeName;
 use blixard_host::net::exchange;
 use blixard_host::run_dir::RunDir;
+use blixard_model::types::NodeName;
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{self as proto, Freshness};
 use http::{StatusCode, header};
@@ -74,7 +74,7 @@ async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
     host::agent(&mut output, name, own.as_ref(), usage.is_some() && cluster.is_some());
     host::copies(&mut output, name, &scraped.api.relay_statuses(&scraped.host));
     host::suspension(&mut output, name, scraped.api.suspension().borrow().as_ref());
-    host::network(&mut output, name, &exchange::Status::read(&scraped.run_dir));
+    host::network(&mut output, name, &exchange::NetworkStatus::read(&scraped.run_dir));
     if let Some(usage) = usage {
         host::usage(&mut output, name, &usage);
     }

@@ -9,13 +9,13 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::firewall::FirewallReport;
-use blixard_core::network::{Directory, Endpoint, PathFault, Tunnel};
-use blixard_core::service::ServiceReport;
-use blixard_core::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName, VmName};
-use blixard_host::net::exchange::{self, Status};
-use blixard_host::net::facts::guests;
+use blixard_host::net::exchange::{self, NetworkStatus};
+use blixard_host::net::guests;
 use blixard_host::run_dir::{self, RunDir};
+use blixard_model::firewall::FirewallReport;
+use blixard_model::network::{Directory, Endpoint, PathFault, Tunnel};
+use blixard_model::service::ServiceReport;
+use blixard_model::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName, VmName};
 use blixard_proto::api::Problem;
 use blixard_sys::boot_time;
 use futures_util::future::join_all;
@@ -83,7 +83,7 @@ pub fn spawn(
 ) -> Outputs {
     let directory = exchange::directory(&run_dir).ok().flatten().unwrap_or_default();
     let faults = directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect();
-    let status = Status::read(&run_dir);
+    let status = NetworkStatus::read(&run_dir);
     let network = Network {
         facts: watch::Sender::new(Facts {
             endpoint: status.endpoint,
@@ -149,12 +149,12 @@ fn keep_firewalls(run_dir: &RunDir, directory: &mut Directory, previous: &Direct
     }
 }
 
-fn firewall_report(status: &Status, error: Option<&str>) -> Option<Box<FirewallReport>> {
+fn firewall_report(status: &NetworkStatus, error: Option<&str>) -> Option<Box<FirewallReport>> {
     let report = FirewallReport { is_failing: error.is_some(), checks: status.firewalls.installed_checks() };
     (report != FirewallReport::default()).then(|| Box::new(report))
 }
 
-fn service_report(status: &Status, directory: &Directory, now: BootTime) -> Option<Box<ServiceReport>> {
+fn service_report(status: &NetworkStatus, directory: &Directory, now: BootTime) -> Option<Box<ServiceReport>> {
     let mut report = status.services.clone()?;
     // An address expires without the network service, or stays.
     report.held.retain(|ip| UdpSocket::bind((*ip, 0)).is_ok());
@@ -256,7 +256,7 @@ impl Network {
     }
 
     /// Returns why this host does not have the declared firewalls.
-    fn firewall_error(&self, status: &Status, lateness: &mut Lateness) -> Option<String> {
+    fn firewall_error(&self, status: &NetworkStatus, lateness: &mut Lateness) -> Option<String> {
         let now = boot_time::now();
         let is_late = lateness.is_late(status.updated_at, *self.written_at.borrow(), now);
         let error =
@@ -269,7 +269,7 @@ impl Network {
         let mut directory = self.directory.subscribe();
         let mut lateness = Lateness::default();
         loop {
-            let status = Status::read(&self.run_dir);
+            let status = NetworkStatus::read(&self.run_dir);
             let firewall_error = self.firewall_error(&status, &mut lateness);
             self.update_facts(|facts| {
                 facts.firewalls = firewall_report(&status, firewall_error.as_deref());
@@ -299,8 +299,8 @@ mod tests {
 
     #[test]
     fn a_host_with_an_old_status_still_forwards_but_takes_no_floating_address() {
-        let mut status = Status::default();
-        status.services = Some(ServiceReport { attached: [[192, 0, 2, 80].into()].into(), ..ServiceReport::default() });
+        let services = ServiceReport { attached: [[192, 0, 2, 80].into()].into(), ..ServiceReport::default() };
+        let status = NetworkStatus { services: Some(services), ..NetworkStatus::default() };
         let attached = [6, 11, 99].map(|seconds| {
             let now = status.updated_at.after(Duration::from_secs(seconds));
             service_report(&status, &Directory::default(), now).unwrap().attached.len()

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api::{self as proto, Problem};
 use futures_util::future::join_all;
 use tokio::sync::watch;
@@ -131,8 +131,8 @@ impl Notifier {
         }
         let Ok(cluster) = handle.read(|state, _| state.cluster().map(|cluster| cluster.id.to_string())) else { return };
         let cluster = cluster.unwrap_or_default();
-        self.cluster.claim(&cluster).await;
-        self.local.claim(&cluster).await;
+        self.cluster.bind_to(&cluster).await;
+        self.local.bind_to(&cluster).await;
         let mut dispatcher = Dispatcher::default();
         let mut local = LocalWatch::new(&self.settings);
         let mut leadership: Option<Leadership> = None;

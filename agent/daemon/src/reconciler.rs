@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError, now};
-use blixard_core::command::{Command, InstancePhase, TraceParent, VmReport};
-use blixard_core::network::Directory;
-use blixard_core::reconcile::{self, UnitChange};
-use blixard_core::refusal::RefusalReason;
+use blixard_core::reconcile;
 use blixard_core::state::State;
-use blixard_core::types::{Hash, InstanceId, NodeId};
-use blixard_core::unit::{CrashLoop, Observed, UnitPhase};
 use blixard_host::health::HealthChecks;
 use blixard_host::systemd::Units;
+use blixard_model::command::{Command, InstancePhase, TraceParent, VmReport};
+use blixard_model::network::Directory;
+use blixard_model::refusal::RefusalReason;
+use blixard_model::types::{Hash, InstanceId, NodeId};
+use blixard_model::unit::{CrashLoop, Observed, UnitChange, UnitPhase};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
-use blixard_core::unit::VmUnit;
 use blixard_host::inventory;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::counters;
+use blixard_model::types::NodeId;
+use blixard_model::unit::VmUnit;
 use blixard_sys::error_chain;
 
 use crate::config::Config;

@@ -25,10 +25,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use blixard_core::types::{BootTime, InstanceId};
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::random_hex;
+use blixard_model::types::{BootTime, InstanceId};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::{ErrorText, boot_time, wall_clock};

@@ -11,7 +11,7 @@ use axum::{Extension, Router};
 use blixard_cluster::pki::user::password_hash;
 use blixard_cluster::transport::API;
 use blixard_core::state::CredentialHash;
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api::{Freshness, SUDO_USER};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tonic::transport::server::UdsConnectInfo;

@@ -1,5 +1,5 @@
 //! The fence: a process that suspends or kills every automatic-failover instance on this host when the node's lease
-//! expires. It does not depend on the agent, the network or PID 1. Its rules are in `blixard_core::fence`.
+//! expires. It does not depend on the agent, the network or PID 1. Its rules are in `blixard_model::fence`.
 //!
 //! ```text
 //!   agent ── Arm, Renewed, Allow, Stop ─────▶ fence.sock ◀── Start ── launcher, in each instance's unit
@@ -42,8 +42,8 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest, Unable};
-use blixard_core::types::{BootTime, Failover};
+use blixard_model::fence::{FenceRefusal, FenceReply, FenceRequest, Unable};
+use blixard_model::types::{BootTime, Failover};
 use blixard_sys::boot_time::now;
 pub use freezer::{can_freeze_kvm, is_suspended, wait_while_suspended};
 use process::FenceProcess;

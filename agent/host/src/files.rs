@@ -44,7 +44,10 @@ pub fn anonymous_file(directory: &Path) -> io::Result<fs::File> {
 }
 
 /// Returns the UTF-8 names in a directory. A missing directory is empty, and any other error fails the whole listing.
-pub(crate) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+///
+/// # Errors
+/// The directory cannot be read.
+pub fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     let entries = if_exists(fs::read_dir(directory))?.into_iter().flatten().collect::<io::Result<Vec<_>>>()?;
     Ok(entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }

@@ -33,9 +33,9 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::VmUnit;
-use blixard_core::untrusted::abbreviate;
+use blixard_model::types::InstanceId;
+use blixard_model::unit::VmUnit;
+use blixard_model::untrusted::abbreviate;
 pub use faults::{DiskError, DiskFull, GuestFaults};
 use file_systems::Prober;
 use guest_io::IoRecord;

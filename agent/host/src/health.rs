@@ -9,11 +9,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::command::InstancePhase;
-use blixard_core::reconcile::CheckTarget;
-use blixard_core::state::Health;
-use blixard_core::types::{CheckMethod, HealthCheck, InstanceId};
-use blixard_core::unit::{GuestAccess, Unready};
+use blixard_model::command::InstancePhase;
+use blixard_model::health::{CheckTarget, Health};
+use blixard_model::types::{CheckMethod, HealthCheck, InstanceId};
+use blixard_model::unit::{GuestAccess, Unready};
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
@@ -272,7 +271,7 @@ async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str)
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::CheckTiming;
+    use blixard_model::types::CheckTiming;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 

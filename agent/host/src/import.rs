@@ -23,7 +23,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_sys::durable;
 use rustix::fs::FlockOperation;
 
@@ -34,7 +34,7 @@ use self::workspace::Workspace;
 use crate::account::{AccountError, AccountIds};
 use crate::run_dir::RunDir;
 use crate::shell::word;
-use crate::volumes::claim::Claim;
+use crate::volumes::lock::VolumeLock;
 use crate::volumes::progress::Progress;
 use crate::volumes::staging::Staged;
 use crate::volumes::{VolumeDir, VolumesError};
@@ -122,10 +122,10 @@ pub struct PreparedImport {
     volumes: VolumeDir,
     instance: InstanceId,
     owner: AccountIds,
-    _claim: Claim,
+    _lock: VolumeLock,
 }
 
-/// Claims the instance, and builds and verifies its new volume. [`PreparedImport::commit`] completes the import.
+/// Locks the instance, and builds and verifies its new volume. [`PreparedImport::commit`] completes the import.
 ///
 /// # Errors
 /// `Image`, `Exists`, `Source`, `Volumes`.
@@ -144,7 +144,7 @@ pub fn prepare_import(
     if !is_name || !is_declarable || !VolumeDir::is_volume(image, u64::MAX) {
         return Err(ImportError::Image(image.clone()));
     }
-    let claim = volumes.claim(instance).map_err(ImportError::Volumes)?;
+    let lock = volumes.lock_instance(instance).map_err(ImportError::Volumes)?;
     let target = volumes.path(&instance.to_string()).join(image);
     if !request.replaces && target.symlink_metadata().is_ok() {
         return Err(ImportError::Exists(target));
@@ -165,7 +165,7 @@ pub fn prepare_import(
         volumes: volumes.clone(),
         instance: instance.clone(),
         owner: owner.clone(),
-        _claim: claim,
+        _lock: lock,
     })
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-use blixard_core::types::{Hypervisor, Resources};
+use blixard_model::types::{Hypervisor, Resources};
 
 use crate::files::space::Space;
 

@@ -39,9 +39,13 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use blixard_core::fence::{self, FenceReply, FenceRequest};
-use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
-use blixard_core::unit::{ExitRecord, Incoming, VmUnit};
+use backoff::RestartBackoff;
+use blixard_model::fence::{self, FenceReply, FenceRequest};
+use blixard_model::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
+use blixard_model::unit::{ExitRecord, Incoming, VmUnit};
+use error::RefusedStart;
+use migration::Reception;
+use run::Terminal;
 
 use crate::account::{self, AccountIds};
 use crate::fence::{processes_of, send_request};
@@ -50,10 +54,6 @@ use crate::process;
 use crate::run_dir::{self, FileError, InstalledVm, Lifetime, RunDir};
 use crate::runner::Runner;
 use crate::runner::script::qemu::StartMode;
-use backoff::RestartBackoff;
-use error::RefusedStart;
-use migration::Reception;
-use run::Terminal;
 
 pub use error::LauncherError;
 pub use exit::NOT_STARTED;

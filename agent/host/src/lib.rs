@@ -1,4 +1,4 @@
-//! Everything that Blixard does on a single host. This crate does not depend on Raft or gRPC.
+//! The units, guests and volumes of a single host. This crate depends on neither the replicated state, Raft nor gRPC.
 
 pub mod account;
 pub mod backup;

@@ -1,6 +1,6 @@
 //! What the agent, the launcher and the relay share about live migrations: files in the run directory.
 //!
-//! [`blixard_core::migration`] has the protocol. A [`MigrationHold`] enforces it on this host:
+//! [`blixard_model::migration`] has the protocol. A [`MigrationHold`] enforces it on this host:
 //!
 //! | hold | written by | removed by |
 //! | --- | --- | --- |
@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use blixard_core::migration::Report;
-use blixard_core::types::{Attempt, InstanceId};
-use blixard_core::unit::Incoming;
+use blixard_model::migration::Report;
+use blixard_model::types::{Attempt, InstanceId};
+use blixard_model::unit::Incoming;
 use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
@@ -58,7 +58,7 @@ pub fn holds(run_dir: &RunDir) -> BTreeMap<InstanceId, Attempt> {
 /// What the relay is doing for one migration. The relay outlives upgrades, so new fields need defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Status {
+pub struct MigrationStatus {
     /// The report that the agent should propose.
     pub report: Option<(Attempt, Report)>,
     /// Known on the source, while it is sending.
@@ -79,7 +79,7 @@ pub struct Progress {
 }
 
 /// Returns the status of each migration that the relay works on.
-pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, Status> {
+pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, MigrationStatus> {
     let read = |id: InstanceId| run_dir::read(&run_dir.migration_status(&id)).ok().flatten().map(|status| (id, status));
     let entries = fs::read_dir(run_dir.migration_statuses()).into_iter().flatten().flatten();
     entries.filter_map(|entry| run_dir::owner(entry.file_name().to_str()?)).filter_map(read).collect()
@@ -90,7 +90,7 @@ impl RunDir {
         self.relay().join("migrations")
     }
 
-    /// Holds a [`Status`].
+    /// Holds a [`MigrationStatus`].
     pub fn migration_status(&self, instance: &InstanceId) -> PathBuf {
         self.migration_statuses().join(format!("{instance}.json"))
     }
@@ -100,7 +100,7 @@ impl RunDir {
         self.relay().join("digests.json")
     }
 
-    /// Holds the [`BootTime`](blixard_core::types::BootTime) at which the agent last reached a quorum. It is current only
+    /// Holds the [`BootTime`](blixard_model::types::BootTime) at which the agent last reached a quorum. It is current only
     /// during a migration.
     pub fn relay_quorum(&self) -> PathBuf {
         self.relay().join("quorum.json")

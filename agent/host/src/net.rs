@@ -1,16 +1,12 @@
-//! VM networking on the host.
+//! The network devices of the VMs on this host.
 //!
-//! The launcher creates a VM's [`tap`] and [`macvtap`] devices. The network [`service`] does the rest: it gathers
-//! [`facts`], computes a [`plan`] from them and the cluster's directory, and applies it.
+//! The launcher creates a VM's [`tap`] and [`macvtap`] devices. The network service, in `blixard-net`, does the rest. It
+//! finds the taps of [`guests`], and [`exchange`]s files with the agent and the launcher.
 
-mod apply;
 pub mod exchange;
-pub mod facts;
+pub mod guests;
 pub mod host_addresses;
-pub mod host_firewall;
 pub mod link;
 pub mod macvtap;
-pub mod plan;
-pub mod service;
 pub mod start;
 pub mod tap;

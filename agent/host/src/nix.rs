@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::StorePath;
+use blixard_model::types::StorePath;
 use blixard_sys::ignore_missing;
 
 mod archives;

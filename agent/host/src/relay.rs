@@ -9,9 +9,9 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::migration;
-use blixard_core::replication::{CopyReport, Order, Orders};
-use blixard_core::types::{Attempt, Hash, InstanceId};
+use blixard_model::migration;
+use blixard_model::replication::{CopyReport, Order, Orders};
+use blixard_model::types::{Attempt, Hash, InstanceId};
 use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
@@ -36,7 +36,7 @@ pub struct OrdersFile {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a field of its own for older agents, which ignore it")]
-pub struct Status {
+pub struct ReplicationStatus {
     /// The report that the agent should propose.
     pub report: Option<(Attempt, CopyReport)>,
     /// The primary's resync in progress.
@@ -53,7 +53,7 @@ pub struct Status {
     pub is_unclean: bool,
     /// Whether [`CopyReport::Reopen`] would do instead of the `report`, which then is one that every agent can parse.
     pub may_reopen: bool,
-    /// Whether the relay knows [`successor`](blixard_core::replication::PrimaryOrder::successor).
+    /// Whether the relay knows [`successor`](blixard_model::replication::PrimaryOrder::successor).
     pub serves_successors: bool,
 }
 
@@ -68,7 +68,7 @@ pub struct Progress {
 /// The first line of a connection to the control socket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// From here on, the client sends a byte after it has changed the orders, and the relay after any [`Status`] has
+    /// From here on, the client sends a byte after it has changed the orders, and the relay after any [`ReplicationStatus`] has
     /// changed.
     Watch,
     /// Responds once the instance's volumes may change without their copy.
@@ -129,7 +129,7 @@ impl RunDir {
     pub fn relay_identity(&self) -> PathBuf {
         self.relay().join("identity.json")
     }
-    /// Holds a [`Status`].
+    /// Holds a [`ReplicationStatus`].
     pub fn relay_status(&self, instance: &InstanceId) -> PathBuf {
         self.relay().join(format!("status/{instance}.json"))
     }
@@ -153,7 +153,7 @@ impl RunDir {
 }
 
 /// Returns the status of each instance that the relay works on.
-pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, Status> {
+pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, ReplicationStatus> {
     let read = |id: InstanceId| run_dir::read(&run_dir.relay_status(&id)).ok().flatten().map(|status| (id, status));
     run_dir.relay_instances("status").into_iter().filter_map(read).collect()
 }

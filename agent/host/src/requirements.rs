@@ -6,10 +6,10 @@ mod directory_checks;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use blixard_core::types::Need;
+use blixard_model::types::Need;
 
 use crate::guest::usb;
-use crate::net::exchange::Status;
+use crate::net::exchange::NetworkStatus;
 use crate::net::link::is_bridge;
 use crate::run_dir::RunDir;
 use crate::shared_storage::monitor;
@@ -27,7 +27,7 @@ pub fn met(
         Need::Link(name) => Path::new("/sys/class/net").join(name).join("ifindex").exists(),
         Need::File(_) | Need::Directory(_) => is_readable(need),
         Need::Mount(path) => monitor::is_usable(run_dir, Path::new(path), blixard_sys::boot_time::now()),
-        Need::Network(name) => Status::read(run_dir).has_network(name),
+        Need::Network(name) => NetworkStatus::read(run_dir).has_network(name),
         Need::Usb(selector) => usb::is_available(selector),
         Need::Reset => can_reset,
     };

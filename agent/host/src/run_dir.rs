@@ -11,8 +11,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{Generation, InstanceId, TaskId};
-use blixard_core::unit::{TaskUnit, VmUnit};
+use blixard_model::types::{Generation, InstanceId, TaskId};
+use blixard_model::unit::{TaskUnit, VmUnit};
 use blixard_sys::{if_exists, ignore_missing};
 pub(crate) use instance_files::Lifetime;
 pub use run_file::{Raw, RunFile};
@@ -142,7 +142,7 @@ impl RunDir {
     pub fn task(&self, task: TaskId) -> PathBuf {
         self.tasks().join(format!("{task}.json"))
     }
-    /// Holds a [`blixard_core::unit::ExitRecord`].
+    /// Holds a [`blixard_model::unit::ExitRecord`].
     pub fn task_exit(&self, task: TaskId) -> PathBuf {
         self.tasks().join(format!("{task}{EXIT_SUFFIX}.json"))
     }
@@ -165,7 +165,7 @@ impl RunFiles {
     pub fn message(&self) -> PathBuf {
         self.0.with_extension("message")
     }
-    /// Holds the [`ExitCause`](blixard_core::types::ExitCause) of a stop that the host initiated.
+    /// Holds the [`ExitCause`](blixard_model::types::ExitCause) of a stop that the host initiated.
     pub fn stop(&self) -> PathBuf {
         self.0.with_extension("stop")
     }
@@ -246,8 +246,8 @@ pub fn remove(path: &Path) -> Result<(), FileError> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use blixard_core::types::{Exit, ExitCause};
-    use blixard_core::unit::ExitRecord;
+    use blixard_model::types::{Exit, ExitCause};
+    use blixard_model::unit::ExitRecord;
 
     use super::*;
 

@@ -16,8 +16,8 @@ pub(crate) mod tests;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_core::types::StorePath;
+use blixard_model::limits;
+use blixard_model::types::StorePath;
 use blixard_sys::input;
 
 pub use extensions::{Interface, SHARED_STORAGE};

@@ -27,12 +27,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use blixard_core::command::{SavedFiles, VolumeDirectory};
-use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest};
-use blixard_core::reconcile::UnitChange;
-use blixard_core::state::Volumes;
-use blixard_core::types::{ExitCause, Failover, Hash, InstanceId, NodeEpoch, StorePath, TaskId, Timestamp};
-use blixard_core::unit::{ExitRecord, GuestAccess, Observed, TaskUnit, UnitPhase, Usage, VmUnit};
+use blixard_model::command::{SavedFiles, VolumeDirectory};
+use blixard_model::fence::{FenceRefusal, FenceReply, FenceRequest};
+use blixard_model::types::{ExitCause, Failover, Hash, InstanceId, NodeEpoch, StorePath, TaskId, Timestamp};
+use blixard_model::unit::{ExitRecord, GuestAccess, Observed, TaskUnit, UnitChange, UnitPhase, Usage, VmUnit, Volumes};
 use blixard_sys::wall_clock;
 use bus::Bus;
 pub use bus::BusError;

@@ -15,7 +15,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use blixard_core::types::TaskId;
+use blixard_model::types::TaskId;
 
 pub(crate) mod retention;
 pub mod service;

@@ -28,7 +28,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use blixard_core::command::SavedFiles;
+use blixard_model::command::SavedFiles;
 use blixard_sys::program::run_tool;
 
 pub use attach::{attach, login_key};

@@ -18,18 +18,18 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
-use blixard_core::command::VolumeDirectory;
-use blixard_core::types::{InstanceId, Timestamp};
+use blixard_model::command::VolumeDirectory;
+use blixard_model::types::{InstanceId, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub mod backup_history;
 pub mod changes;
 pub mod checksum;
-pub mod claim;
 pub mod cleanup;
 pub mod copy;
 pub mod dedicated;
 pub mod label;
+pub mod lock;
 pub mod mounts;
 pub mod note;
 pub mod orderly_stop;
@@ -390,7 +390,7 @@ fn changed_at(directory: Option<fs::Metadata>) -> Timestamp {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::Generation;
+    use blixard_model::types::Generation;
 
     use super::*;
     use crate::runner::Runner;

@@ -3,7 +3,7 @@
 //! [`Rpc`] is generated from `api.proto`, so a new RPC does not compile until it has a row in [`Rpc::policy`]. Streaming
 //! is also generated; see [`Rpc::streams_requests`]. All RPCs of a user share one concurrency limit.
 
-use blixard_core::types::UserRole;
+use blixard_model::types::UserRole;
 
 include!("../generated/rpc.rs");
 

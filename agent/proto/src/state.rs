@@ -7,7 +7,7 @@
 //! the field (`instance.state`), and branch on the method of the same name (`instance.state()`). The method returns
 //! `None` for such a state.
 
-pub use blixard_core::types::Availability;
+pub use blixard_model::types::Availability;
 
 use crate::api::{Instance, Migration, Node, Rollout, Standby, Task, Token, Volumes};
 

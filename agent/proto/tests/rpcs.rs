@@ -1,6 +1,6 @@
 //! Pins the policy of each existing RPC. Agents of different releases forward requests to each other, so they must agree.
 
-use blixard_core::types::UserRole;
+use blixard_model::types::UserRole;
 use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
 
 const VIEWER: &str = "Events Examine Explain ForeseeLoss ListManifests ListTasks ListVolumes Logs Measure \

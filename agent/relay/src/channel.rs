@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{self, ExpectedPeer, NodeIdentity};
-use blixard_core::types::{Address, NodeId};
 use blixard_host::run_dir::{self, RunDir};
+use blixard_model::types::{Address, NodeId};
 use rustix::event::{PollFd, PollFlags};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, Connection, ServerConnection};

@@ -8,8 +8,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use blixard_core::types::Attempt;
 use blixard_host::files::open_file;
+use blixard_model::types::Attempt;
 use rustix::fs::OFlags;
 
 use crate::wire::Lineage;

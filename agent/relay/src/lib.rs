@@ -1,5 +1,5 @@
 //! The relay, which copies volumes between hosts, and the memory of guests for a live [`migration`].
-//! [`blixard_core::replication`] has the protocol for volumes.
+//! [`blixard_model::replication`] has the protocol for volumes.
 //!
 //! ```text
 //!   guest ─▶ QEMU ─▶ image on the primary

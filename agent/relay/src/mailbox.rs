@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 use std::{io, thread};
 
-use blixard_core::replication::Order;
-use blixard_core::types::{Attempt, NodeId};
+use blixard_model::replication::Order;
+use blixard_model::types::{Attempt, NodeId};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use crate::channel::Channel;

@@ -1,4 +1,4 @@
-//! Live migrations. [`blixard_core::migration`] has the protocol.
+//! Live migrations. [`blixard_model::migration`] has the protocol.
 //!
 //! ```text
 //!   QEMU ─ socket pair ─▶ relay ══ mutual TLS ══▶ relay ─ socket pair ─▶ paused QEMU
@@ -16,12 +16,12 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::migration::{Failure, Order, Report, Step};
-use blixard_core::types::{InstanceId, NodeId};
-use blixard_core::untrusted;
 use blixard_host::hypervisor::qmp::Monitor;
-use blixard_host::migration::{Progress, Status};
+use blixard_host::migration::{MigrationStatus, Progress};
 use blixard_host::run_dir::{self, RunDir};
+use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::types::{InstanceId, NodeId};
+use blixard_model::untrusted;
 use blixard_sys::error_chain;
 
 use crate::Settings;
@@ -141,7 +141,7 @@ impl Migrator {
     /// Writes the migration's status, and notifies the agent of a report.
     fn publish(&self, order: &Order, report: Option<Report>, progress: Option<Progress>) {
         let is_mirrored = self.arrival.as_ref().is_some_and(|arrival| arrival.is_mirrored(order.attempt));
-        let status = Status { report: report.map(|report| (order.attempt, report)), progress, is_mirrored };
+        let status = MigrationStatus { report: report.map(|report| (order.attempt, report)), progress, is_mirrored };
         if let Err(error) = run_dir::write(&self.run_dir().migration_status(&self.instance), &status) {
             tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot write a status");
         }

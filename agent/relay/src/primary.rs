@@ -1,4 +1,4 @@
-//! The primary's role: passes the guest's writes to the standby, resyncs the copy, and claims when it is in sync.
+//! The primary's role: passes the guest's writes to the standby, resyncs the copy, and guarantees that it is in sync.
 //!
 //! A write is acknowledged once each [`Replica`] has either stored it, or may diverge, in which case the write's chunks are
 //! marked for its next resync. In every other case the write waits.
@@ -7,12 +7,12 @@ use std::io::Read as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyReport, Guard, Order, PrimaryOrder};
-use blixard_core::types::{Generation, NodeId, Timestamp};
 use blixard_host::migration::MigrationHold;
-use blixard_host::relay::Status;
+use blixard_host::relay::ReplicationStatus;
 use blixard_host::run_dir;
 use blixard_host::volumes::watch::Event;
+use blixard_model::replication::{CopyReport, Guard, Order, PrimaryOrder};
+use blixard_model::types::{Generation, NodeId, Timestamp};
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ mod unsynced;
 mod verify;
 mod write_behind;
 
-use guest::{Guest, Mirrors};
+use guest::{MirroredGuest, Mirrors};
 use replica::Replica;
 use source::{Source, Stamp};
 
@@ -46,7 +46,7 @@ const FAST_TICK: Duration = Duration::from_millis(20);
 /// The same while nothing is starting or copying.
 const SLOW_TICK: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// A claim that is waiting for the cluster shows as a stall after this long.
+/// A guarantee that is waiting for the cluster shows as a stall after this long.
 const WAIT_SHOWN_AFTER: Duration = Duration::from_secs(1);
 
 /// What a primary remembers across restarts of the relay, until its host reboots.
@@ -64,7 +64,7 @@ struct Stored {
     /// Whether a comparison has found a difference that the note does not record yet.
     #[serde(default)]
     differs: bool,
-    /// See [`Replica::position`]. A claim outlasts the relay, so the next one must still detect a rollback.
+    /// See [`Replica::position`]. A guarantee outlasts the relay, so the next one must still detect a rollback.
     #[serde(default)]
     positions: Vec<(NodeId, Position)>,
     /// See [`Replica::closed_lineage`], likewise.
@@ -114,13 +114,13 @@ pub struct Primary<'a> {
     stored: Option<Stored>,
     source: Option<Source>,
     surveyor: source::Surveyor,
-    guest: Guest,
+    guest: MirroredGuest,
     checkpoints: checkpoint::Checkpoints,
     /// When a scheduled comparison last ended, in case the note cannot record that.
     compared_at: Timestamp,
     /// The error of an image that a comparison could not read.
     unreadable: Option<String>,
-    /// See [`Status::damage`].
+    /// See [`ReplicationStatus::damage`].
     damage: Option<String>,
 }
 
@@ -147,7 +147,7 @@ impl<'a> Primary<'a> {
             stored,
             source: None,
             surveyor: source::Surveyor::default(),
-            guest: Guest::default(),
+            guest: MirroredGuest::default(),
             checkpoints: checkpoint::Checkpoints::default(),
             compared_at: Timestamp(0),
             unreadable: None,
@@ -276,7 +276,7 @@ impl<'a> Primary<'a> {
         self.replicas.iter().all(|replica| replica.guard.may_diverge())
     }
 
-    /// Requests the end of all claims.
+    /// Requests the end of all guarantees.
     fn invalidate(&mut self) {
         self.replicas.iter_mut().for_each(|replica| replica.guard.invalidate());
     }
@@ -307,8 +307,8 @@ impl<'a> Primary<'a> {
         self.stored.as_ref() == Some(&self.state)
     }
 
-    /// Claims that a copy is in sync, which its standby has just confirmed, unless the guest may have bypassed it.
-    fn claim(&mut self, index: usize) {
+    /// Guarantees that a copy is in sync, which its standby has just confirmed, unless the guest may have bypassed it.
+    fn guarantee(&mut self, index: usize) {
         let replica = &mut self.replicas[index];
         replica.guard.prepare(replica.order.attempt);
         let is_valid = self.store() && self.is_accounted_for();
@@ -334,12 +334,12 @@ impl<'a> Primary<'a> {
         let stall_timeout = self.worker.settings().stall_timeout;
         // Volumes that are damaged have no alternative to the move.
         let is_intact = self.damage.is_none() && !self.has_disk_fault();
-        // A claim that is not stored would not bind the next process.
+        // A guarantee that is not stored would not bind the next process.
         let is_stored = self.stored.as_ref() == Some(&self.state);
         let report = self.replicas.iter().find_map(|replica| {
-            let claim = replica.guard.report(replica.order.copy).filter(|_| is_stored);
+            let guarantee = replica.guard.report(replica.order.copy).filter(|_| is_stored);
             let overdue = || replica.overdue_seal(stall_timeout).filter(|_| is_intact);
-            claim.or_else(|| Some((replica.order.attempt, replica.outcome().or_else(overdue)?)))
+            guarantee.or_else(|| Some((replica.order.attempt, replica.outcome().or_else(overdue)?)))
         });
         let shown_after = stall_timeout + WAIT_SHOWN_AFTER;
         let mut stalls = self.replicas.iter().filter_map(|replica| replica.stalled_since);
@@ -347,7 +347,7 @@ impl<'a> Primary<'a> {
         // The cluster shows the successor as the standby.
         let source = self.source.as_ref();
         let status = self.replicas.last_mut().map(|replica| replica.status(source)).unwrap_or_default();
-        self.worker.publish(Status {
+        self.worker.publish(ReplicationStatus {
             may_reopen: reopening.is_some(),
             report: reopening.or(report),
             writes_wait,

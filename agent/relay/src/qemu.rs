@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use blixard_core::types::InstanceId;
 use blixard_host::fence::processes_of;
 use blixard_host::hypervisor::ControlSocket;
 use blixard_host::hypervisor::drives::{self, Drive};
@@ -15,6 +14,7 @@ use blixard_host::hypervisor::qmp::{Monitor, MonitorError};
 use blixard_host::runner::script::qemu::MIN_QEMU_VERSION;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::types::InstanceId;
 use rustix::process::Pid;
 use serde_json::{Value, json};
 

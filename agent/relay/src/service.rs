@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use blixard_core::limits;
-use blixard_core::migration::{Failure, Orders, Step};
-use blixard_core::replication::{CopyMode, Denial, Order};
-use blixard_core::types::{Attempt, Hash, InstanceId, NodeId};
 use blixard_host::relay::{OrdersFile, Request, Response, is_primary, write_line};
 use blixard_host::run_dir;
+use blixard_model::limits;
+use blixard_model::migration::{Failure, Orders, Step};
+use blixard_model::replication::{CopyMode, Denial, Order};
+use blixard_model::types::{Attempt, Hash, InstanceId, NodeId};
 use blixard_sys::{error_chain, input};
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::{SendFlags, send};

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{Content, CopyMode, CopyState, Denial, Order, StandbyOrder, StandbyStep};
-use blixard_core::types::Attempt;
-use blixard_host::relay::Status;
+use blixard_host::relay::ReplicationStatus;
+use blixard_model::replication::{Content, CopyMode, CopyState, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_model::types::Attempt;
 use blixard_sys::error_chain;
 
 use crate::mailbox::Incoming;
@@ -74,7 +74,7 @@ impl Standby {
         loop {
             let Some(order) = current_order(worker) else { return Ok(()) };
             if awaits_handover(worker, &order) {
-                worker.publish(Status::default());
+                worker.publish(ReplicationStatus::default());
                 worker.mailbox.wait([], HANDOVER_TICK);
                 continue;
             }
@@ -153,7 +153,7 @@ impl Standby {
             };
             let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
             let is_unclean = self.copy.record().unclean_at.is_some();
-            worker.publish(Status { report, error, is_unclean, ..Status::default() });
+            worker.publish(ReplicationStatus { report, error, is_unclean, ..ReplicationStatus::default() });
             if self.session.is_none() {
                 let closed = self.copy.closed.clone();
                 // A full disk leaves an edit during a downtime to the comparisons.

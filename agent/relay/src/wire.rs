@@ -5,8 +5,8 @@
 //!
 //! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
 
-use blixard_core::replication::Denial;
-use blixard_core::types::{Attempt, InstanceId};
+use blixard_model::replication::Denial;
+use blixard_model::types::{Attempt, InstanceId};
 use serde::{Deserialize, Serialize};
 
 pub const PROTOCOL: &[u8] = b"blixard-relay/1";
@@ -43,7 +43,7 @@ pub struct ImageSpec {
 pub struct Hello {
     pub instance: InstanceId,
     pub attempt: Attempt,
-    /// Whether the primary claims that the copy is in sync.
+    /// Whether the primary guarantees that the copy is in sync.
     pub resumes: bool,
     pub images: Vec<ImageSpec>,
     /// The disk space that the images take, without their holes.

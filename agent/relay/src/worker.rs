@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyReport, Order};
-use blixard_core::types::{Attempt, Generation, Hash, InstanceId};
-use blixard_host::relay::{Response, Status, write_line};
+use blixard_host::relay::{ReplicationStatus, Response, write_line};
 use blixard_host::run_dir;
+use blixard_model::replication::{CopyReport, Order};
+use blixard_model::types::{Attempt, Generation, Hash, InstanceId};
 use blixard_sys::error_chain;
 
 use crate::Settings;
@@ -25,7 +25,7 @@ pub struct Worker {
     pub instance: InstanceId,
     pub boot: Hash,
     pub mailbox: Arc<Mailbox>,
-    published: Option<Status>,
+    published: Option<ReplicationStatus>,
 }
 
 impl Worker {
@@ -85,8 +85,10 @@ impl Worker {
                         return;
                     }
                 }
-                Ok(Some(report)) => self.publish(Status { report, writes_wait, ..Status::default() }),
-                Err(error) => self.publish(Status { writes_wait, ..failure(order.as_ref(), &error) }),
+                Ok(Some(report)) => {
+                    self.publish(ReplicationStatus { report, writes_wait, ..ReplicationStatus::default() });
+                }
+                Err(error) => self.publish(ReplicationStatus { writes_wait, ..failure(order.as_ref(), &error) }),
             }
             if self.mailbox.lock().order == order {
                 self.mailbox.wait([], RETRY_DELAY);
@@ -144,8 +146,8 @@ impl Worker {
     }
 
     /// Writes the instance's status, if it has changed, and notifies the agent.
-    pub fn publish(&mut self, status: Status) {
-        let status = Status { serves_successors: true, ..status };
+    pub fn publish(&mut self, status: ReplicationStatus) {
+        let status = ReplicationStatus { serves_successors: true, ..status };
         if self.published.as_ref() == Some(&status) {
             return;
         }
@@ -164,7 +166,7 @@ impl Worker {
 }
 
 /// Returns the status after an `order` has failed.
-fn failure(order: Option<&Order>, error: &CopyError) -> Status {
+fn failure(order: Option<&Order>, error: &CopyError) -> ReplicationStatus {
     let report = match order {
         // The cluster has taken these volumes for a copy that is in sync.
         Some(Order::Standby(order)) if order.continues.is_some() && order.base.is_some() => {
@@ -172,5 +174,5 @@ fn failure(order: Option<&Order>, error: &CopyError) -> Status {
         }
         _ => None,
     };
-    Status { report, error: Some(error_chain(error)), ..Status::default() }
+    ReplicationStatus { report, error: Some(error_chain(error)), ..ReplicationStatus::default() }
 }

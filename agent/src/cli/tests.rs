@@ -60,7 +60,7 @@ fn a_command_has_both_wait_flags_or_neither() {
 fn every_argument_that_names_a_host_is_shown_as_host() {
     let command = Cli::command();
     for leaf in leaf_commands(&command) {
-        let host = std::any::TypeId::of::<blixard_core::types::NodeName>();
+        let host = std::any::TypeId::of::<blixard_model::types::NodeName>();
         for argument in leaf.get_arguments().filter(|argument| argument.get_value_parser().type_id() == host) {
             assert_eq!(argument.get_value_names().unwrap(), ["HOST"], "{}", leaf.get_name());
         }

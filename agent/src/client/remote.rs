@@ -11,7 +11,7 @@ use std::time::Duration;
 use blixard_cluster::pki::user::{self, UserError};
 use blixard_cluster::pki::user_port::API_NAME;
 use blixard_cluster::pki::{PeerError, refusal};
-use blixard_core::types::Address;
+use blixard_model::types::Address;
 use clap::Args;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use hyper_util::rt::TokioIo;

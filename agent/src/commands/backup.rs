@@ -5,8 +5,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use blixard_core::state::BeginEpochError;
-use blixard_core::types::Level;
 use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
+use blixard_model::types::Level;
 use blixard_proto::api as proto;
 use blixard_sys::amounts;
 use blixard_sys::durable::NewFile;

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use blixard_core::manifest::ManifestError;
 use blixard_daemon::config::Config;
 use blixard_host::import::boot::{Firmware, Hardware, Mismatch};
 use blixard_host::import::{SourceError, seed};
 use blixard_host::launcher;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::progress::Progress;
+use blixard_model::manifest::ManifestError;
 use blixard_sys::amounts;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};

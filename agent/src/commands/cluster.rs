@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_core::types::{Level, NodeName};
 use blixard_daemon::agent::recovery::{self, Survivor};
 use blixard_daemon::web::CA_PATH;
+use blixard_model::limits;
+use blixard_model::types::{Level, NodeName};
 use blixard_proto::api as proto;
 use blixard_sys::input;
 use clap::{Args, Subcommand};

@@ -39,7 +39,7 @@ pub struct ConsoleArgs {
 
 /// The guest at the other end of a stream.
 #[derive(Clone, Copy)]
-pub enum Guest<'a> {
+pub enum StreamTarget<'a> {
     Instance(&'a str),
     /// The test copy of this job.
     Copy(&'a proto::VolumeJobRef),
@@ -69,7 +69,7 @@ pub async fn console(args: &ConsoleArgs) -> CliResult {
 
 /// Runs until the user detaches, or the copy ends.
 pub async fn console_of_copy(client: &mut Client, job: &proto::VolumeJobRef) -> CliResult {
-    match attach(client, Guest::Copy(job), &mut read_keys(), &mut Terminal::default()).await? {
+    match attach(client, StreamTarget::Copy(job), &mut read_keys(), &mut Terminal::default()).await? {
         SessionEnd::Detached | SessionEnd::Closed => Ok(ExitCode::SUCCESS),
         SessionEnd::Refused(status) => Err(CliError::Rpc(status)),
     }
@@ -80,7 +80,7 @@ async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Termi
     let mut keys = read_keys();
     let mut last_notice = String::new();
     loop {
-        let notice = match attach(client, Guest::Instance(instance), &mut keys, terminal).await? {
+        let notice = match attach(client, StreamTarget::Instance(instance), &mut keys, terminal).await? {
             SessionEnd::Detached => return Ok(ExitCode::SUCCESS),
             SessionEnd::Closed if terminal.saved.is_none() => {
                 terminal.print(&format!("the console of {instance} was closed"));
@@ -106,7 +106,7 @@ async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Termi
 /// Connects the terminal to the instance until either side closes.
 async fn attach(
     client: &mut Client,
-    guest: Guest<'_>,
+    guest: StreamTarget<'_>,
     keys: &mut mpsc::Receiver<Vec<u8>>,
     terminal: &mut Terminal,
 ) -> Result<SessionEnd, CliError> {
@@ -143,19 +143,19 @@ async fn attach(
 /// Opens a stream to a guest's `port`, or to its console if `port` is 0. Returns the input and the output half.
 pub async fn open(
     client: &mut Client,
-    guest: Guest<'_>,
+    guest: StreamTarget<'_>,
     port: u16,
 ) -> Result<(mpsc::Sender<Vec<u8>>, Streaming<proto::AttachReply>), Status> {
     let (input, rest) = mpsc::channel(16);
     let rest = ReceiverStream::new(rest);
     let port = port.into();
     let output = match guest {
-        Guest::Instance(instance) => {
+        StreamTarget::Instance(instance) => {
             let first = proto::AttachRequest { instance: instance.to_owned(), data: Vec::new(), port };
             let rest = rest.map(|data| proto::AttachRequest { data, ..<_>::default() });
             client.attach(tokio_stream::once(first).chain(rest)).await?
         }
-        Guest::Copy(proto::VolumeJobRef { host, id }) => {
+        StreamTarget::Copy(proto::VolumeJobRef { host, id }) => {
             let first = proto::AttachTrialRequest { host: host.clone(), id: id.clone(), data: Vec::new(), port };
             let rest = rest.map(|data| proto::AttachTrialRequest { data, ..<_>::default() });
             client.attach_trial(tokio_stream::once(first).chain(rest)).await?
@@ -200,7 +200,7 @@ struct Terminal {
 
 impl Terminal {
     /// Switches to raw mode, so that all keys are forwarded, including Ctrl-C.
-    fn open(&mut self, guest: Guest<'_>) {
+    fn open(&mut self, guest: StreamTarget<'_>) {
         if self.saved.is_some() {
             return;
         }
@@ -210,8 +210,12 @@ impl Terminal {
         if tcsetattr(io::stdin(), OptionalActions::Now, &raw).is_ok() {
             self.saved = Some(before);
             self.print(&match guest {
-                Guest::Instance(instance) => format!("Connected to the console of {instance}. Press Ctrl-] to detach."),
-                Guest::Copy(_) => "Connected to the console of the copy. Press Ctrl-] to delete the copy.".to_owned(),
+                StreamTarget::Instance(instance) => {
+                    format!("Connected to the console of {instance}. Press Ctrl-] to detach.")
+                }
+                StreamTarget::Copy(_) => {
+                    "Connected to the console of the copy. Press Ctrl-] to delete the copy.".to_owned()
+                }
             });
         }
     }

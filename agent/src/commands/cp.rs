@@ -1,6 +1,6 @@
 //! `blixard cp`: runs scp over the tunnel of `blixard ssh`.
 
-use blixard_core::types::{InstanceId, VmName};
+use blixard_model::types::{InstanceId, VmName};
 use blixard_proto::api as proto;
 use clap::Args;
 

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::types::NodeName;
-use blixard_core::untrusted::escape;
 use blixard_daemon::doctor::{CHECKS, Cluster, Finding, Host, Severity};
+use blixard_model::types::NodeName;
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::amounts::count;

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::NodeName;
-use blixard_core::untrusted::escape;
+use blixard_model::types::NodeName;
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
 use blixard_sys::wall_clock::now;

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use blixard_core::command::NodeInfo;
 use blixard_core::driver::Membership;
-use blixard_core::limits;
-use blixard_core::manifest::{Manifest, json_error_text, strip_bom};
 use blixard_core::membership::{Voters, desired_servers};
 use blixard_core::predict::forecast::{Forecast, ForecastError};
 use blixard_core::state::State;
-use blixard_core::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
 use blixard_daemon::api::view::unknowns::Unknowns;
 use blixard_daemon::api::view::{forecast, survival};
 use blixard_daemon::config::Config;
+use blixard_model::command::NodeInfo;
+use blixard_model::limits;
+use blixard_model::manifest::{Manifest, json_error_text, strip_bom};
+use blixard_model::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
 use blixard_proto::api::PlanStep;
 use blixard_sys::amounts::count;
 use blixard_sys::input;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::process::ExitCode;
 
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use clap::{Args, Subcommand};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::ErrorText;

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use blixard_core::limits;
 use blixard_core::state::{Node, State};
-use blixard_core::types::{ClusterId, NodeId};
 use blixard_daemon::config::Config;
+use blixard_model::limits;
+use blixard_model::types::{ClusterId, NodeId};
 use blixard_sys::input;
 use clap::Args;
 

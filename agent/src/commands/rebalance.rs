@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use blixard_core::limits;
+use blixard_model::limits;
 use blixard_proto::api as proto;
 use blixard_proto::compat::is_outdated_agent;
 use clap::Args;

@@ -9,7 +9,7 @@ use blixard_proto::api as proto;
 use clap::Args;
 use session::Session;
 
-use super::console::{Guest, open, read_keys};
+use super::console::{StreamTarget, open, read_keys};
 use crate::client::connect;
 use crate::client::lookup::only_instance;
 use crate::error::{CliError, CliResult};
@@ -57,7 +57,7 @@ pub async fn ssh(args: &SshArgs) -> CliResult {
 pub async fn proxy(args: &ProxyArgs) -> CliResult {
     let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
     let job = args.copy.first_chunk().map(|[host, id]| proto::VolumeJobRef { host: host.clone(), id: id.clone() });
-    let guest = job.as_ref().map_or(Guest::Instance(&args.instance), Guest::Copy);
+    let guest = job.as_ref().map_or(StreamTarget::Instance(&args.instance), StreamTarget::Copy);
     let (input, mut output) = open(&mut client, guest, args.port).await.map_err(CliError::Rpc)?;
     let mut keys = read_keys();
     tokio::spawn(async move {

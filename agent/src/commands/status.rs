@@ -41,8 +41,8 @@ pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliRe
 
 fn status_text(reply: proto::StatusReply, as_json: bool, layout: Layout) -> String {
     if as_json {
-        let json =
-            serde_json::to_string(&json::Status::from(reply)).expect("a status contains only strings and numbers");
+        let json = serde_json::to_string(&json::ClusterStatus::from(reply))
+            .expect("a status contains only strings and numbers");
         json + "\n"
     } else {
         status::status(&reply, current_style(), layout)

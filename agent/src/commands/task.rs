@@ -6,7 +6,7 @@ mod wait;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::types::{TaskId, TaskName};
+use blixard_model::types::{TaskId, TaskName};
 use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
 

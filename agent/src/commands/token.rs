@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_core::types::{NodeRole, TokenId};
+use blixard_model::types::{NodeRole, TokenId};
 use blixard_proto::api as proto;
 use clap::Subcommand;
 

@@ -7,7 +7,7 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use clap::{Args, ValueEnum};
 use futures_util::stream::{self, StreamExt as _};

@@ -9,9 +9,9 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{NodeName, StorePath};
-use blixard_core::untrusted::escape;
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_model::types::{NodeName, StorePath};
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, Readiness, VolumeOperation, copy_date};
 use clap::Args;

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_cluster::pki::user::{UserSecrets, password_hash};
-use blixard_core::limits;
-use blixard_core::types::Address;
-use blixard_core::types::{UserName, UserRole, VmName};
 use blixard_daemon::config::Config;
+use blixard_model::limits;
+use blixard_model::types::{Address, UserName, UserRole, VmName};
 use blixard_proto::api as proto;
 use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::duration::age;

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use batch::{Batch, checked_names, checked_vms};
-use blixard_core::types::VmName;
+use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::compat::is_outdated_agent;

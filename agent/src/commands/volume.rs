@@ -17,8 +17,8 @@ mod undo_adoption;
 
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{InstanceId, NodeName};
 use blixard_daemon::volume_jobs::JobId;
+use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeState;
 use clap::Subcommand;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::api::what_if_request::Change;
 use blixard_proto::compat::is_outdated_agent;

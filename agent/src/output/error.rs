@@ -1,6 +1,6 @@
 //! Prints errors to standard error, as text or as one line of JSON.
 
-use blixard_core::untrusted::abbreviate_lines;
+use blixard_model::untrusted::abbreviate_lines;
 use blixard_sys::ErrorText;
 use clap::error::{ContextKind, ContextValue};
 

@@ -10,7 +10,7 @@ use crate::output::usage::InstanceDetails;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Status {
+pub struct ClusterStatus {
     /// Whether no problem is an error.
     healthy: bool,
     /// One line per error.
@@ -294,7 +294,7 @@ struct PendingManifest {
     diff: Vec<String>,
 }
 
-impl From<proto::StatusReply> for Status {
+impl From<proto::StatusReply> for ClusterStatus {
     fn from(reply: proto::StatusReply) -> Self {
         let healthy = reply.is_healthy();
         let problem_details = reply.all_problems();

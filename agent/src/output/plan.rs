@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 use blixard_proto::api::{OperationPlan, PlanStep};
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal as _;
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 
 use super::terminal::control;
 use super::width;

@@ -7,7 +7,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
 
-use blixard_core::untrusted::escape_except;
+use blixard_model::untrusted::escape_except;
 
 static MARK: LazyLock<String> = LazyLock::new(|| format!("\0{:016x}", RandomState::new().hash_one(0)));
 

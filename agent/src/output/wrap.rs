@@ -1,6 +1,6 @@
 //! Wraps text at spaces.
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 
 use super::terminal::columns;
 

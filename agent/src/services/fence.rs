@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use blixard_core::fence::FenceRequest;
 use blixard_daemon::config::Config;
 use blixard_host::fence::{self, FenceSettings};
 use blixard_host::inventory;
+use blixard_model::fence::FenceRequest;
 use clap::Subcommand;
 
 use crate::error::CliError;

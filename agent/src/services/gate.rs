@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::types::Failover;
 use blixard_host::guest::{directory_shares, socket_access};
 use blixard_host::hypervisor::holds::{self, Hold};
 use blixard_host::import::seed;
 use blixard_host::launcher::{self, LauncherError, parse_instance, parse_task};
-use blixard_host::net::service::{self, NetworkServiceError};
 use blixard_host::requirements::access;
 use blixard_host::run_dir::{self, Account, RunDir};
 use blixard_host::runner::Runner;
 use blixard_host::trial::{self, TrialName};
 use blixard_host::{console, guest_monitor, shared_storage, task_output};
+use blixard_model::types::Failover;
+use blixard_net::service::{self, NetworkServiceError};
 use blixard_sys::error_chain;
 
 /// Arguments of `blixard gate`, which only systemd units run.
@@ -199,7 +199,7 @@ fn dispatch(run_dir: &RunDir, command: &GateCommand) -> Result<ExitCode, GateErr
         GateCommand::TaskOutput => task_output::service::run().map_err(GateError::TaskOutput)?,
 
         GateCommand::Trial { dnsmasq, name } => {
-            trial::sandbox::run(run_dir, name, dnsmasq).map_err(GateError::Trial)?
+            trial::sandbox::run(run_dir, name, dnsmasq).map_err(GateError::Trial)?;
         }
         GateCommand::Isolate { command } => return Ok(trial::isolation::execute(command)),
 

@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blixard_core::state::is_in_future;
-use blixard_core::types::{Hash, TaskName, Timestamp};
+use blixard_model::types::{Hash, TaskName, Timestamp};
 use blixard_proto::api as proto;
 use blixard_sys::program::run_tool;
 use clap::Args;

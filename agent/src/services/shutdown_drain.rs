@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::NodeName;
 use blixard_daemon::agent::boot;
 use blixard_daemon::config::Config;
 use blixard_host::run_dir;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::problem::ProblemCode;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use blixard_core::types::InstanceId;
 use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::JobId;
+use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use blixard_volume_job::{AgentSocket, LocalOptions, PreparedJob};

@@ -1,6 +1,6 @@
 //! The clock for leases.
 
-use blixard_core::types::BootTime;
+use blixard_model::types::BootTime;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Reads `CLOCK_BOOTTIME`, which keeps counting during suspend and cannot be set.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, Read};
 use std::path::Path;
 
-use blixard_core::limits::{Excess, Limit};
+use blixard_model::limits::{Excess, Limit};
 
 /// Reads to the end, or until one byte more than the limit shows that the input is too large.
 ///
@@ -59,7 +59,7 @@ fn too_large(found: Option<usize>, limit: Limit) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::limits::ANSWER;
+    use blixard_model::limits::ANSWER;
 
     use super::*;
 

@@ -5,7 +5,7 @@
 use std::error::Error;
 use std::path::Path;
 
-use blixard_core::fence::FenceRequest;
+use blixard_model::fence::FenceRequest;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

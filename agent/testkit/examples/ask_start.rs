@@ -11,8 +11,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use blixard_core::types::{Failover, InstanceId};
 use blixard_host::systemd::vm_unit;
+use blixard_model::types::{Failover, InstanceId};
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_testkit::client;

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use blixard_cluster::pki::{Authority, ExpectedPeer, Issued, NodeIdentity, NodeKey, member_client};
 use blixard_cluster::store::Store;
-use blixard_core::command::{Command, CommandResponse, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
-use blixard_core::types::{Generation, Hash, Hypervisor, Labels, Level, NodeId, NodeRole, Resources, Timestamp};
 use blixard_daemon::enrollment::Enrollment;
+use blixard_model::command::{Command, CommandResponse, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
+use blixard_model::types::{Generation, Hash, Hypervisor, Labels, Level, NodeId, NodeRole, Resources, Timestamp};
 use blixard_proto::api::{Freshness, Instance, StatusRequest};
 use blixard_proto::peer as proto;
 use blixard_proto::state::InstanceState;

@@ -8,13 +8,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use blixard_core::fence::{FenceReply, FenceRequest, FenceStatus, Stage};
-use blixard_core::reconcile::UnitChange;
-use blixard_core::types::{Failover, Generation, LeaseTerms, NodeEpoch};
-use blixard_core::unit::VmUnit;
 use blixard_daemon::agent::systemd;
 use blixard_daemon::config::Config;
 use blixard_host::systemd::{Units, call_fence, vm_unit};
+use blixard_model::fence::{FenceReply, FenceRequest, FenceStatus, Stage};
+use blixard_model::types::{Failover, Generation, LeaseTerms, NodeEpoch};
+use blixard_model::unit::{UnitChange, VmUnit};
 use blixard_sys::boot_time;
 use rustix::time::{ClockId, clock_gettime};
 

@@ -4,14 +4,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
-use blixard_core::command::VolumeDirectory;
-use blixard_core::reconcile::UnitChange;
-use blixard_core::types::{Exit, Generation, StorePath};
-use blixard_core::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Usage, VmUnit};
 use blixard_host::files::space::Space;
 use blixard_host::nix::NixError;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, Units, UnitsError};
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_model::command::VolumeDirectory;
+use blixard_model::types::{Exit, Generation, StorePath};
+use blixard_model::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitChange, UnitPhase, Usage, VmUnit};
 use tokio::sync::watch;
 
 use crate::agents::wait_for;

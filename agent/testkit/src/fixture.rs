@@ -1,8 +1,8 @@
 //! The commands that found a cluster and register its hosts, and the entries that carry commands.
 
-use blixard_core::command::{Command, Entry, NewNode, NodeInfo};
 use blixard_core::state::State;
-use blixard_core::types::{ClusterId, Hash, Level, NodeId, NodeRole, StorePath, Term, Timestamp};
+use blixard_model::command::{Command, Entry, NewNode, NodeInfo};
+use blixard_model::types::{ClusterId, Hash, Level, NodeId, NodeRole, StorePath, Term, Timestamp};
 
 /// The authority's key, sealed with the cluster secret whose id it begins with.
 pub const SEALED_KEY: [u8; 9] = [2; 9];

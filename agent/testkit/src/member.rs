@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{ExpectedPeer, NodeIdentity, member_client};
 use blixard_cluster::store::Store;
-use blixard_core::command::{Command as Change, CommandResponse, Entry, Request};
-use blixard_core::reconcile::UnitChange;
-use blixard_core::types::Timestamp;
-use blixard_core::unit::{Observed, Usage, VmUnit};
 use blixard_daemon::agent::AgentOptions;
 use blixard_daemon::enrollment::Enrollment;
 use blixard_host::systemd::{Units, UnitsError};
+use blixard_model::command::{Command as Change, CommandResponse, Entry, Request};
+use blixard_model::types::Timestamp;
+use blixard_model::unit::{Observed, UnitChange, Usage, VmUnit};
 use blixard_proto::api::StatusReply;
 use blixard_proto::peer as proto;
 use rustls::ClientConfig;

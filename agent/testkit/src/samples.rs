@@ -1,11 +1,11 @@
 //! Sample log entries of each kind.
 
-use blixard_core::command::{
+use blixard_model::command::{
     Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo, Presence, Request, ResealedKey, TaskPhase,
     TaskReport, TaskSpec, VmReport,
 };
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{
     Availability, ClientId, ClusterEpoch, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole,
     Nonce, PublicKey, Resources, RotationStep, SecretId, SecretIds, TaskId, Term, Timestamp, TokenId,
 };

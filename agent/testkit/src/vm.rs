@@ -1,8 +1,8 @@
 //! VMs that are declared but never run.
 
-use blixard_core::command::{Command, Presence};
-use blixard_core::manifest::VmSpec;
-use blixard_core::types::{Hypervisor, Labels};
+use blixard_model::command::{Command, Presence};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Hypervisor, Labels};
 
 /// Returns a command that declares a stopped VM.
 pub fn put(name: &str, must: Option<Presence>) -> Command {

@@ -1,6 +1,6 @@
 //! The warning printed during activation when this host's manifest will not be applied.
 
-use blixard_core::manifest::Manifest;
+use blixard_model::manifest::Manifest;
 use blixard_testkit::agents::manifest;
 
 use super::agent_commands::Fixture;

@@ -5,7 +5,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::Stdio;
 
-use blixard_core::types::Exit;
+use blixard_model::types::Exit;
 use blixard_testkit::agents::{Agent, Host, manifest, runner, wait_for};
 
 use super::{blixard, decode_output, expect_error, is_one_error, run, without_plan, write};
@@ -322,9 +322,9 @@ async fn a_task_is_submitted_verbatim_and_its_exit_status_is_listed() {
     .await;
     fixture.host.units.change(|held| {
         let task = held.observed.tasks.values_mut().next().unwrap();
-        task.phase = blixard_core::unit::UnitPhase::Inactive;
-        let generation = blixard_core::types::Generation(0);
-        task.last_exit = Some(blixard_core::unit::ExitRecord { generation, exit: Exit::Exited(7) });
+        task.phase = blixard_model::unit::UnitPhase::Inactive;
+        let generation = blixard_model::types::Generation(0);
+        task.last_exit = Some(blixard_model::unit::ExitRecord { generation, exit: Exit::Exited(7) });
     });
     wait_for("the task's result", async || {
         let list = fixture.ok(&["task", "ls"]);

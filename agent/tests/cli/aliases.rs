@@ -1,6 +1,6 @@
 //! Aliases and shortcuts for users of kubectl, incus and qm.
 
-use blixard_core::types::Level;
+use blixard_model::types::Level;
 use serde_json::Value;
 
 use super::agent_commands::{Fixture, row};

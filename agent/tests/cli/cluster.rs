@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::Stdio;
 
-use blixard_core::types::TrustAnchor;
+use blixard_model::types::TrustAnchor;
 use blixard_testkit::agents::Host;
 
 use super::agent_commands::Fixture;

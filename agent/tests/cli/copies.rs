@@ -6,12 +6,12 @@ use std::num::NonZeroU32;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use blixard_core::command::VolumeDirectory;
-use blixard_core::replication::{CopyReport, CopyState, Order};
-use blixard_core::types::{Level, Timestamp};
 use blixard_daemon::config::Config;
-use blixard_host::relay::{Comparison, Progress, Request, Response, Status};
+use blixard_host::relay::{Comparison, Progress, ReplicationStatus, Request, Response};
 use blixard_host::volumes::VolumeDir;
+use blixard_model::command::VolumeDirectory;
+use blixard_model::replication::{CopyReport, CopyState, Order};
+use blixard_model::types::{Level, Timestamp};
 use blixard_testkit::agents::{Host, manifest, wait_for};
 use cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says, db, finish};
 use rustix::process::{Pid, Signal, kill_process};
@@ -53,7 +53,10 @@ async fn a_move_shows_its_progress_and_ends_once_the_copy_is_installed() {
     let mut watcher = accept(&listener, &Request::Watch).await;
     let order = cluster.primary_order(ALPHA, CopyState::OutOfSync).await;
     assert!(order.bandwidth_mib == NonZeroU32::new(5) && order.may_fail && order.address.is_some(), "{order:?}");
-    cluster.set_status(ALPHA, &Status { progress: HALF_DONE, sent_bytes: 1 << 20, ..Status::default() });
+    cluster.set_status(
+        ALPHA,
+        &ReplicationStatus { progress: HALF_DONE, sent_bytes: 1 << 20, ..ReplicationStatus::default() },
+    );
     let shown =
         cluster.until("status", "db-0 on alpha, moving to beta: syncing, 4.0 MiB of 8.0 MiB, 1.0 MiB sent").await;
     assert_says(&shown, 0, &["moving to beta; waiting for the copy of its volumes"]);
@@ -100,7 +103,10 @@ async fn a_failed_or_cancelled_move_is_an_error_and_an_interrupted_command_leave
     assert!(lines.next_line().await.unwrap().is_some(), "the command prints its progress");
     kill_process(Pid::from_child(&moving), Signal::INT).unwrap();
     assert_says(&finish(moving).await, 1, &["interrupted; the move of db-0 to beta continues"]);
-    cluster.set_status(ALPHA, &Status { error: Some("no route\nhint: open the port".to_owned()), ..<_>::default() });
+    cluster.set_status(
+        ALPHA,
+        &ReplicationStatus { error: Some("no route\nhint: open the port".to_owned()), ..<_>::default() },
+    );
     let stuck = cluster.until("status", "move-stuck: the move of db-0 to beta is stuck: alpha reports: no route").await;
     assert_says(&stuck, 1, &["hint: open the port; to end the move, run `blixard vm move db-0 --cancel`"]);
     assert_says(&cluster.run("doctor alpha").await, 1, &["the copy of db-0 is failing: no route"]);
@@ -142,7 +148,10 @@ async fn a_drain_is_not_complete_while_the_standby_cannot_take_its_instance() {
     assert_says(&cluster.run("node drain alpha --no-wait").await, 0, &[]);
     cluster.until("vm ls", "db-0 pending").await;
     assert_says(&cluster.run("node drain alpha --timeout 1s").await, 1, &["db-0 is down until its standby has synced"]);
-    cluster.set_status(BETA, &Status { error: Some("the disk is full".to_owned()), ..Status::default() });
+    cluster.set_status(
+        BETA,
+        &ReplicationStatus { error: Some("the disk is full".to_owned()), ..ReplicationStatus::default() },
+    );
     let cause = "db-0 is down, and cannot start on beta: beta reports: the disk is full";
     assert_says(&cluster.until("status", cause).await, 1, &["`blixard node uncordon alpha`"]);
     assert_says(&cluster.run("node drain alpha --timeout 1s").await, 1, &[cause]);
@@ -162,7 +171,7 @@ async fn the_timeout_of_a_drain_counts_from_the_last_progress_of_a_copy() {
     let total_bytes = 8 << 20;
     let report = |remaining_bytes| {
         let progress = Some(Progress { remaining_bytes, total_bytes });
-        cluster.set_status(ALPHA, &Status { progress, ..Status::default() });
+        cluster.set_status(ALPHA, &ReplicationStatus { progress, ..ReplicationStatus::default() });
     };
     let mut remaining = total_bytes;
     while began.elapsed() < TIMEOUT * 3 / 2 {
@@ -253,7 +262,10 @@ async fn a_damaged_primary_leads_to_its_copy_and_an_unclean_copy_comes_with_a_wa
     cluster.sync(ALPHA).await;
     cluster.until("status", "replica on beta: in sync").await;
     let attempt = cluster.primary_order(ALPHA, CopyState::InSync).await.attempt;
-    cluster.set_status(ALPHA, &Status { damage: Some("data.img is missing".to_owned()), ..Status::default() });
+    cluster.set_status(
+        ALPHA,
+        &ReplicationStatus { damage: Some("data.img is missing".to_owned()), ..ReplicationStatus::default() },
+    );
     let damaged =
         cluster.until("status", "volume-damaged: the volumes of db-0 on alpha are damaged: data.img is").await;
     assert_says(&damaged, 1, &["`blixard vm move db-0 --to beta`"]);
@@ -263,7 +275,7 @@ async fn a_damaged_primary_leads_to_its_copy_and_an_unclean_copy_comes_with_a_wa
     cluster.stop(ALPHA).await;
     cluster.wait_until_lost().await;
     let report = Some((attempt, CopyReport::Holds(Some(Timestamp(1_800_000_000_999)))));
-    cluster.set_status(BETA, &Status { report, is_unclean: true, ..Status::default() });
+    cluster.set_status(BETA, &ReplicationStatus { report, is_unclean: true, ..ReplicationStatus::default() });
     let lost = cluster.until("status", "beta has an unclean copy of 2027-01-15T08:00:00Z").await;
     assert_says(&lost, 1, &["notice copy-unclean", "; unclean copy of"]);
     assert!(!lost.text.contains("--abandon-volumes"), "{lost:?}");
@@ -291,7 +303,7 @@ async fn a_missing_standby_is_explained_and_waiting_writes_show_without_a_quorum
 
     cluster.stop(GAMMA).await;
     cluster.here = ALPHA;
-    cluster.set_status(ALPHA, &Status { writes_wait: true, ..Status::default() });
+    cluster.set_status(ALPHA, &ReplicationStatus { writes_wait: true, ..ReplicationStatus::default() });
     cluster.until("status --stale", "writes-waiting: the writes of db-0 on alpha wait").await;
 }
 
@@ -305,7 +317,7 @@ async fn a_worker_that_reaches_no_server_reports_its_waiting_writes() {
     let mut cluster = Cluster::of(hosts, 2).await;
     cluster.stop(GAMMA).await;
     cluster.here = ALPHA;
-    cluster.set_status(ALPHA, &Status { writes_wait: true, ..Status::default() });
+    cluster.set_status(ALPHA, &ReplicationStatus { writes_wait: true, ..ReplicationStatus::default() });
     let error = cluster.until("status", "the writes of db-0 on alpha wait").await.text;
     assert!(error.contains("no server responded"), "{error}");
 }

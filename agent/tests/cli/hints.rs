@@ -5,9 +5,9 @@ mod tasks;
 
 use std::process::Stdio;
 
-use blixard_core::replication::{CopyState, Order};
-use blixard_core::types::Exit;
-use blixard_host::relay::Status;
+use blixard_host::relay::ReplicationStatus;
+use blixard_model::replication::{CopyState, Order};
+use blixard_model::types::Exit;
 use blixard_proto::api::{self as proto, Problem, StatusReply};
 use blixard_testkit::agents::{Host, manifest, manifest_of};
 
@@ -148,7 +148,7 @@ async fn ending_the_stuck_move_of_a_drain_or_a_rolling_reboot_leaves_the_cluster
     for (operation, choice) in [("drain alpha --no-wait", "node uncordon"), ("reboot alpha", "rollout end")] {
         assert_says(&cluster.run(&format!("node {operation} --with-volumes --yes")).await, 0, &[]);
         cluster.primary_order(ALPHA, CopyState::OutOfSync).await;
-        cluster.set_status(ALPHA, &Status { error: Some("no route".to_owned()), ..<_>::default() });
+        cluster.set_status(ALPHA, &ReplicationStatus { error: Some("no route".to_owned()), ..<_>::default() });
         assert_says(&cluster.run("vm move db --cancel").await, 1, &[choice]);
         follow_hint(&cluster.hosts[GAMMA], "move-stuck", choice).await;
         cluster.hosts[GAMMA].api().wait_until_healthy().await;

@@ -1,6 +1,6 @@
 //! Endless or oversized input is refused briefly, and control characters never reach the terminal.
 
-use blixard_core::untrusted::is_control;
+use blixard_model::untrusted::is_control;
 use serde_json::{Value, json};
 
 use super::agent_commands::Fixture;

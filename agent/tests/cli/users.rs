@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use blixard_cluster::pki::user;
 use blixard_cluster::pki::user_port::API_NAME;
-use blixard_core::types::{Level, UserRole};
 use blixard_daemon::api::middleware::permissions;
+use blixard_model::types::{Level, UserRole};
 use blixard_proto::api as proto;
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::rpc::Rpc;

@@ -1,7 +1,7 @@
 //! Creating, stopping, starting and removing VMs from the CLI.
 
-use blixard_core::types::RestartPolicy;
-use blixard_core::unit::Usage;
+use blixard_model::types::RestartPolicy;
+use blixard_model::unit::Usage;
 use blixard_proto::api::StatusReply;
 use blixard_testkit::agents::{Host, runner};
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use blixard_core::types::Exit;
+use blixard_model::types::Exit;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, runner, wait_for};
 

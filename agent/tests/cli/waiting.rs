@@ -1,6 +1,6 @@
 //! `--wait` and `--no-wait`.
 
-use blixard_core::types::Exit;
+use blixard_model::types::Exit;
 use blixard_testkit::agents::wait_for;
 
 use super::agent_commands::Fixture;

@@ -1,8 +1,8 @@
 //! The leader checks the limits of commands that its peers forward.
 
-use blixard_core::command::{Command, Request};
-use blixard_core::manifest::VmSpec;
-use blixard_core::types::ClientId;
+use blixard_model::command::{Command, Request};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::ClientId;
 use blixard_testkit::agents::wait_for;
 use blixard_testkit::member::{Member, credentials, encode, forward};
 use blixard_testkit::{channel, vm};

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use blixard_cluster::pki::NodeIdentity;
-use blixard_core::command::{Command, CommandResponse, Presence, Reply, Request};
 use blixard_core::state::SESSION_WINDOW;
-use blixard_core::types::ClientId;
+use blixard_model::command::{Command, CommandResponse, Presence, Reply, Request};
+use blixard_model::types::ClientId;
 use blixard_proto::api::StatusReply;
 use blixard_testkit::channel::connect;
 use blixard_testkit::client;

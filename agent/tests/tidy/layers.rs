@@ -35,10 +35,6 @@ const HOST: &[&str] = &[
 /// The table of run files names the type of each file, whichever module defines it.
 const RUN_FILE_TABLE: &str = "agent/host/src/run_dir/instance_files.rs";
 
-/// The modules of `blixard-core` that define what the state is given. They must not import it.
-const BELOW_STATE: &[&str] =
-    &["command", "limits", "manifest", "migration", "network", "refusal", "replication", "service", "types", "unit"];
-
 /// An import of a module that is above the importing one.
 pub fn upward_imports(sources: &[Source]) -> Vec<String> {
     let position = |module: &str| HOST.iter().position(|known| *known == module);
@@ -51,10 +47,6 @@ pub fn upward_imports(sources: &[Source]) -> Vec<String> {
             }
             let upward = imports(source).into_iter().filter(|(_, other)| position(other) > position(own));
             found.extend(upward.map(|(line, other)| source.at(line, format_args!("{own} is below {other}"))));
-        }
-        if let Some(own) = top_module(source, "agent/core/src/").filter(|own| BELOW_STATE.contains(own)) {
-            let upward = imports(source).into_iter().filter(|(_, other)| *other == "state");
-            found.extend(upward.map(|(line, _)| source.at(line, format_args!("{own} is below state"))));
         }
     }
     found
@@ -108,8 +100,6 @@ mod tests {
             ("host/src/launcher.rs", "use crate::runner::Runner;", 0),
             ("host/src/runner/tests.rs", "use crate::launcher::run;", 0),
             ("host/src/unlisted.rs", "", 1),
-            ("core/src/limits.rs", "const MAX: usize = crate::state::MAX;", 1),
-            ("core/src/schedule.rs", "use crate::state::State;", 0),
         ] {
             assert_eq!(upward_imports(&[Source::new(format!("agent/{path}"), text)]).len(), expected, "{path}");
         }

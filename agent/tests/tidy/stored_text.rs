@@ -8,7 +8,8 @@ use std::ops::Range;
 
 use super::source::Source;
 
-const CORE: &str = "agent/core/src/";
+/// The crates with the code of `apply`.
+const CRATES: [&str; 2] = ["agent/core/src/", "agent/model/src/"];
 const GOLDEN: &str = "/texts/golden/";
 /// The type of a refusal, and the start of a block with the methods of the state.
 const REFUSAL: &str = "Refusal";
@@ -82,8 +83,9 @@ fn unknown_names(items: &[Item]) -> Vec<String> {
 /// Returns the items that are part of `apply`, and the functions that build strings for them.
 fn items_of_apply(sources: &[Source]) -> Vec<Item<'_>> {
     let mut all = Vec::new();
-    for source in sources.iter().filter(|source| source.below(CORE).is_some() && source.has_extension("rs")) {
-        if OUTSIDE_APPLY.iter().any(|path| source.path.starts_with(path)) {
+    for source in sources.iter().filter(|source| source.has_extension("rs")) {
+        let is_in_crates = CRATES.iter().any(|path| source.path.starts_with(path));
+        if !is_in_crates || OUTSIDE_APPLY.iter().any(|path| source.path.starts_with(path)) {
             continue;
         }
         let code: Vec<_> = source.code.lines().collect();

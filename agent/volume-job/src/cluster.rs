@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{ClusterId, InstanceId, NodeName};
 use blixard_daemon::volume_jobs::JobId;
 use blixard_host::backup::error::OperationError;
 use blixard_host::import::ImportError;
 use blixard_host::volumes::progress::Progress;
+use blixard_model::types::{ClusterId, InstanceId, NodeName};
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::client::{Client, Connection, Interceptor, connect_local, new_client};
 use blixard_proto::problem::Subject;

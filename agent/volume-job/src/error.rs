@@ -1,6 +1,5 @@
 //! The errors of volume jobs.
 
-use blixard_core::types::InstanceId;
 use blixard_host::account::AccountError;
 use blixard_host::backup::error::OperationError;
 use blixard_host::import::ImportError;
@@ -11,6 +10,7 @@ use blixard_host::trial::TrialError;
 use blixard_host::trial::isolation::Obstacle;
 use blixard_host::trial::view::{ViewError, ViewLost};
 use blixard_host::volumes::VolumesError;
+use blixard_model::types::InstanceId;
 use blixard_proto::api::VolumeJobRef;
 use blixard_proto::client::{self, SocketError};
 

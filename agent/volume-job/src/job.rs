@@ -1,4 +1,4 @@
-//! A job on the volumes of one instance: its claim on them, and its cleanup after it was killed.
+//! A job on the volumes of one instance: its lock on them, and its cleanup after it was killed.
 
 mod backups;
 mod damage;
@@ -17,18 +17,18 @@ mod waiting;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{InstanceId, NodeName, Timestamp};
 use blixard_daemon::config::Config;
 use blixard_host::account::{AccountError, AccountIds, KVM_GROUP};
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::guest::{Guest, RunState};
+use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::Operation;
 use blixard_host::fence::wait_while_suspended;
 use blixard_host::hypervisor::holds::backup::BackupHold;
 use blixard_host::run_dir::{self, RunDir};
-use blixard_host::volumes::claim::Claim;
+use blixard_host::volumes::lock::VolumeLock;
 use blixard_host::volumes::progress::{Progress, Step};
 use blixard_host::volumes::{VolumeDir, VolumesError};
+use blixard_model::types::{InstanceId, NodeName, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::state::{VolumeOperation, VolumeState};
 use blixard_sys::{error_chain, wall_clock};
@@ -115,23 +115,23 @@ impl Job {
     }
 
     /// Waits until no other operation uses the volumes, for at most `limit`. A test copy is ended instead.
-    fn wait_for_claim(&self, mut limit: Duration) -> Result<Claim, JobError> {
+    fn wait_for_lock(&self, mut limit: Duration) -> Result<VolumeLock, JobError> {
         let began = Instant::now();
         loop {
             if self.volumes.preempt(&self.instance) {
                 limit = limit.max(PREEMPTION_WAIT);
             }
-            match self.volumes.claim(&self.instance) {
+            match self.volumes.lock_instance(&self.instance) {
                 Err(VolumesError::Busy { .. }) if began.elapsed() < limit => self.pause_briefly()?,
-                claimed => return Ok(claimed?),
+                locked => return Ok(locked?),
             }
         }
     }
 
-    /// Claims the volumes, and discards any replacement for them that a killed job has left.
-    fn claim(&self, limit: Duration) -> Result<Claim, JobError> {
-        let claim = self.wait_for_claim(limit)?;
-        self.discard_replacement().map(|()| claim)
+    /// Locks the volumes, and discards any replacement for them that a killed job has left.
+    fn lock_volumes(&self, limit: Duration) -> Result<VolumeLock, JobError> {
+        let lock = self.wait_for_lock(limit)?;
+        self.discard_replacement().map(|()| lock)
     }
 
     fn discard_replacement(&self) -> Result<(), JobError> {
@@ -151,7 +151,7 @@ impl Job {
         if self.spec.operation().is_some_and(VolumeOperation::is_trial) {
             return self.recover_trial();
         }
-        if !self.spec.operation().is_some_and(operations::needs_claim) {
+        if !self.spec.operation().is_some_and(operations::needs_lock) {
             return Err(JobError::Killed);
         }
         let has_paused = self.recorder.record().has_paused_guest;
@@ -160,7 +160,7 @@ impl Job {
             self.cluster.resume(&self.instance)?;
         }
         self.recorder.update(|record| record.has_paused_guest = false)?;
-        let _claim = self.wait_for_claim(Duration::MAX)?;
+        let _lock = self.wait_for_lock(Duration::MAX)?;
         if self.progress.report().step == Step::Restarting {
             return self.resume_restart();
         }
@@ -191,7 +191,7 @@ impl Job {
     }
 }
 
-impl Guest for Job {
+impl GuestControl for Job {
     fn state(&self) -> RunState {
         RunState::of(&self.run_dir, &self.instance)
     }

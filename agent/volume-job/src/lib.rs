@@ -12,11 +12,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::InstanceId;
 use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::{JobDir, JobId, JobRecord};
 use blixard_host::relay;
 use blixard_host::run_dir::RunDir;
+use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use cluster::Cluster;

@@ -58,7 +58,7 @@ fn has_api_name(certificate: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::NodeId;
+    use blixard_model::types::NodeId;
 
     use super::*;
     use crate::pki::{Authority, generate_cluster_id};

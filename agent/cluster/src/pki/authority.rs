@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use blixard_core::state::Cluster;
-use blixard_core::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
+use blixard_model::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,

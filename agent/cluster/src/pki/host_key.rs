@@ -3,8 +3,8 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_core::types::PublicKey;
+use blixard_model::limits;
+use blixard_model::types::PublicKey;
 use blixard_sys::input;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls::pki_types::PrivatePkcs8KeyDer;

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits::SECRET_FILE;
-use blixard_core::types::SecretId;
+use blixard_model::limits::SECRET_FILE;
+use blixard_model::types::SecretId;
 use blixard_sys::input::read_bounded;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::{hkdf, hmac};

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use blixard_core::types::SecretIds;
+use blixard_model::types::SecretIds;
 
 use super::{ClusterSecret, SecretError};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
+use blixard_model::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
 use rcgen::KeyPair;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;

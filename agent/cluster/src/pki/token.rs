@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use blixard_core::limits;
-use blixard_core::types::{ClusterId, Hash, Timestamp, TokenId, TrustAnchor};
+use blixard_model::limits;
+use blixard_model::types::{ClusterId, Hash, Timestamp, TokenId, TrustAnchor};
 use blixard_sys::input;
 use data_encoding::BASE64URL_NOPAD;
 

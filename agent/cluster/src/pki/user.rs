@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::limits;
-use blixard_core::manifest::strip_bom;
-use blixard_core::types::{Hash, TrustAnchor, UserName};
+use blixard_model::limits;
+use blixard_model::manifest::strip_bom;
+use blixard_model::types::{Hash, TrustAnchor, UserName};
 use blixard_sys::input;
 use data_encoding::BASE32_NOPAD;
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair};

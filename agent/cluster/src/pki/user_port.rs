@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use blixard_core::limits;
-use blixard_core::types::Timestamp;
+use blixard_model::limits;
+use blixard_model::types::Timestamp;
 use blixard_sys::input;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use blixard_core::types::{ClusterEpoch, ClusterId, TrustAnchor};
+use blixard_model::types::{ClusterEpoch, ClusterId, TrustAnchor};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, RwLockWriteGuard};
 
-use blixard_core::NEWER_AGENT_HINT;
-use blixard_core::command::{CommandResponse, Reply};
 use blixard_core::driver::{
     Checkpoint, Committed, Content, Durable, LostLog, Membership, MembershipChange, Message, Position, ProposalOutcome,
     ProposeError,
 };
-use blixard_core::format::Unreadable;
 use blixard_core::state::{Divergence, Outcome, RowChange, RowError, State, Table};
-use blixard_core::types::{Level, NodeId, Term};
+use blixard_model::NEWER_AGENT_HINT;
+use blixard_model::command::{CommandResponse, Reply};
+use blixard_model::format::Unreadable;
+use blixard_model::types::{Level, NodeId, Term};
 use blixard_sys::memory;
 
 use super::local_view::LocalView;

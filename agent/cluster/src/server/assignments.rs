@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_core::state::Assignment;
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, Stream};
 use tokio::sync::{mpsc, watch};

@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{CommandResponse, Entry};
 use blixard_core::driver::{Committed, Content, Position};
-use blixard_core::limits::BACKGROUND_APPLY_BYTES;
 use blixard_core::state::{Outcome, State};
-use blixard_core::types::Term;
+use blixard_model::command::{CommandResponse, Entry};
+use blixard_model::limits::BACKGROUND_APPLY_BYTES;
+use blixard_model::types::Term;
 use tokio::sync::oneshot;
 
 use super::apply::BatchEffects;
@@ -174,13 +174,13 @@ impl Server {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, ManifestOrigin, NewNode, Reply};
     use blixard_core::driver::{Driver, Recovered, Settings};
-    use blixard_core::manifest::{Manifest, VmSpec};
-    use blixard_core::types::{
+    use blixard_core::upgrade::AgentInfo;
+    use blixard_model::command::{Command, ManifestOrigin, NewNode, Reply};
+    use blixard_model::manifest::{Manifest, VmSpec};
+    use blixard_model::types::{
         Address, ClusterId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, RaftId,
     };
-    use blixard_core::upgrade::AgentInfo;
     use tokio::task::JoinHandle;
 
     use super::*;

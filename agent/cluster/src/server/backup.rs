@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_sys::background;
 use tokio::sync::{mpsc, oneshot};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use blixard_core::command::Command;
 use blixard_core::driver::Position;
 use blixard_core::state::State;
+use blixard_model::command::Command;
 
 use super::snapshot::blocking;
 use super::{NodeError, Server};

@@ -1,10 +1,10 @@
 //! Raises the cluster's feature level on the leader, and exposes the upcoming level on every server.
 
-use blixard_core::command::{Command, CommandResponse, Reply};
-use blixard_core::format;
 use blixard_core::state::State;
-use blixard_core::types::{Level, NodeId};
 use blixard_core::upgrade::{AgentInfo, Agents, PendingUpgrade};
+use blixard_model::command::{Command, CommandResponse, Reply};
+use blixard_model::format;
+use blixard_model::types::{Level, NodeId};
 
 use super::{AttemptError, Handle, NO_ENTRY_INDEX, Server};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use blixard_core::driver::PeerDisk;
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 
 use super::{Handle, Server, UNREACHABLE_TICKS};
 

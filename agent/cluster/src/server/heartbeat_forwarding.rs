@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use blixard_core::types::NodeId;
 use blixard_core::upgrade::AgentInfo;
+use blixard_model::types::NodeId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -166,7 +166,7 @@ impl Handle {
 #[cfg(test)]
 mod tests {
     use blixard_core::state::State;
-    use blixard_core::types::NodeEpoch;
+    use blixard_model::types::NodeEpoch;
 
     use super::*;
     use crate::server::local_view::{self, RaftStatus};

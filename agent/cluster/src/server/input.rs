@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use blixard_core::command::{Command, CommandResponse};
 use blixard_core::driver::Message;
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::command::{Command, CommandResponse};
+use blixard_model::types::{NodeId, RaftId};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 

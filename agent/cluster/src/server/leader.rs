@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, CommandResponse, Entry, Reply};
 use blixard_core::driver::{Role, Transfer, TransferReason};
-use blixard_core::refusal::Refusal;
 use blixard_core::schedule::maintenance::admission::{self, InFlight};
 use blixard_core::schedule::maintenance::{reboots, shutdown};
 use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, SLICE_BUDGET};
-use blixard_core::types::{NodeId, RaftId, Term};
 use blixard_core::{membership, state};
+use blixard_model::command::{Command, CommandResponse, Entry, Reply};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{NodeId, RaftId, Term};
 use blixard_sys::boot_time;
 use tokio::sync::oneshot;
 

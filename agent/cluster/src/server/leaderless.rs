@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_core::state::State;
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 
 use super::assignments::wait_leaderless;
 use super::{Handle, Input, RaftStatus};
@@ -99,8 +99,8 @@ fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, S
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, NewNode};
-    use blixard_core::types::{ClusterId, Hash, Level, NodeRole, Term, Timestamp};
+    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::types::{ClusterId, Hash, Level, NodeRole, Term, Timestamp};
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use blixard_core::lease::renewal::RESPONSE_WAIT;
-use blixard_core::types::{LeaseTerms, NodeEpoch, NodeId};
+use blixard_model::types::{LeaseTerms, NodeEpoch, NodeId};
 use blixard_sys::boot_time;
 use futures_util::future::select;
 use tokio::time::Instant;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_core::driver::{Driver, Membership};
 use blixard_core::membership::Voters;
 use blixard_core::state::State;
-use blixard_core::types::{NodeId, RaftId, Term};
+use blixard_model::types::{NodeId, RaftId, Term};
 
 /// This node's view of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]

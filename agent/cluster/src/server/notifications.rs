@@ -1,6 +1,6 @@
 //! Watch channels of a node's event loop.
 
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 use tokio::sync::watch;
 
 /// Values that the event loop publishes to watchers.

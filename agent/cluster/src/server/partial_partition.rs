@@ -4,9 +4,9 @@
 //! propose changes. So that other server becomes the leader. An election on slow disks would endanger every lease, so
 //! the leader first times one entry.
 
-use blixard_core::command::Command;
 use blixard_core::driver::{Message, Transfer, TransferReason};
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::command::Command;
+use blixard_model::types::{NodeId, RaftId};
 use raft::eraftpb::MessageType;
 
 use super::Server;

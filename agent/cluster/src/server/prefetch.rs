@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::Command;
 use blixard_core::schedule::placement::prefetch::{self, Prefetch};
-use blixard_core::types::{NodeId, NodeName, StorePath};
+use blixard_model::command::Command;
+use blixard_model::types::{NodeId, NodeName, StorePath};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;

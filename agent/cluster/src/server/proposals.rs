@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_core::command::{self, AuditAction, Command, CommandResponse, Entry, Reply, Request, TraceParent};
-use blixard_core::format;
-use blixard_core::limits::{self, Excess};
 use blixard_core::state::SESSION_WINDOW;
-use blixard_core::types::{ClientId, RaftId, Timestamp};
+use blixard_model::command::{self, AuditAction, Command, CommandResponse, Entry, Reply, Request, TraceParent};
+use blixard_model::format;
+use blixard_model::limits::{self, Excess};
+use blixard_model::types::{ClientId, RaftId, Timestamp};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 

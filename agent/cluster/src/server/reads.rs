@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use blixard_core::driver::{ReadId, ReadRounds};
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 
 use super::{AttemptError, Waiter};
 use crate::transport::{Denials, Heartbeat};

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use blixard_core::driver::{Checkpoint, Install, Message, Position, announced_snapshot};
 use blixard_core::state::{RowError, State, StateLoader};
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 use blixard_sys::memory;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -306,9 +306,9 @@ pub(crate) struct SnapshotRequest {
 mod tests {
     use std::sync::Mutex;
 
-    use blixard_core::command::{Command, Entry, NewNode};
     use blixard_core::driver::{Membership, Recovered};
-    use blixard_core::types::{ClusterId, Hash, Level, Term, Timestamp};
+    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::types::{ClusterId, Hash, Level, Term, Timestamp};
     use raft::eraftpb::HardState;
 
     use super::*;
@@ -339,7 +339,7 @@ mod tests {
             address: "127.0.0.1:1".parse().unwrap(),
             key: Hash::of(b"its key"),
             understands: Level::NEWEST,
-            role: blixard_core::types::NodeRole::Auto,
+            role: blixard_model::types::NodeRole::Auto,
         };
         let command = Command::Bootstrap {
             cluster: ClusterId::from_bytes([7; 16]),

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use blixard_core::types::Timestamp;
+use blixard_model::types::Timestamp;
 use blixard_sys::background::cpu_time;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;

@@ -6,10 +6,10 @@
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 
-use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::Position;
 use blixard_core::state::Table;
-use blixard_core::types::{Hash, Level, NodeName, Timestamp};
+use blixard_model::NEWER_AGENT_HINT;
+use blixard_model::types::{Hash, Level, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::record::{self, RecordHeader};

@@ -6,10 +6,10 @@
 use std::ops::{Bound, Range};
 use std::path::PathBuf;
 
-use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::Checkpoint;
 use blixard_core::state::Table;
-use blixard_core::types::Hash;
+use blixard_model::NEWER_AGENT_HINT;
+use blixard_model::types::Hash;
 use redb::{ReadTransaction, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use blixard_core::types::{Address, NodeId, NodeName, Server};
+use blixard_model::types::{Address, NodeId, NodeName, Server};
 use futures_util::FutureExt as _;
 use futures_util::future::select_ok;
 use rustls::ClientConfig;

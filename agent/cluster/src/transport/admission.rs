@@ -13,7 +13,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::{Address, Hash, InvalidValue, Level, NodeName, NodeRole, PublicKey, Server};
+use blixard_model::types::{Address, Hash, InvalidValue, Level, NodeName, NodeRole, PublicKey, Server};
 use blixard_proto::peer as proto;
 use blixard_proto::peer::admit_reply::Result as Reply;
 use blixard_proto::peer::join_server::Join;

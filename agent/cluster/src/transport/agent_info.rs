@@ -1,7 +1,7 @@
 //! Wire encoding of an agent's feature level information and of the cluster's pending upgrade.
 
-use blixard_core::types::{Level, NodeId};
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
+use blixard_model::types::{Level, NodeId};
 use blixard_proto::peer as proto;
 
 /// Maximum number of nodes listed: more than an operator reads, and few enough to send repeatedly.

@@ -1,6 +1,6 @@
 //! Decides what an uninitialised node does after probing the configured servers: join, bootstrap a cluster or retry.
 
-use blixard_core::types::{ClusterId, Server};
+use blixard_model::types::{ClusterId, Server};
 use blixard_sys::error_chain;
 
 use super::join::ProbeResult;

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::types::{Address, InvalidValue, NodeId, NodeName, RaftId};
+use blixard_model::types::{Address, InvalidValue, NodeId, NodeName, RaftId};
 use blixard_proto::peer as proto;
 
 use super::frame::Refused;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::{Address, InvalidValue, NodeId};
 use blixard_core::upgrade::AgentInfo;
+use blixard_model::types::{Address, InvalidValue, NodeId};
 use blixard_proto::peer::follow_reply::Told as Reply;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{BeatReply, BeatRequest, FollowReply, FollowRequest};

@@ -5,7 +5,7 @@
 //! whether Raft can accept a message.
 
 use blixard_core::driver::{Message, wire};
-use blixard_core::types::{ClusterId, NodeId};
+use blixard_model::types::{ClusterId, NodeId};
 use blixard_proto::peer::RaftFrame;
 
 use super::{MAX_MESSAGE_BYTES, MemberDirectory};
@@ -72,7 +72,7 @@ pub fn open(
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::RaftId;
+    use blixard_model::types::RaftId;
     use proptest::prelude::*;
 
     use super::*;

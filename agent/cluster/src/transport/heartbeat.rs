@@ -4,8 +4,8 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use blixard_core::types::{NodeEpoch, NodeId};
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
+use blixard_model::types::{NodeEpoch, NodeId};
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{
     self as proto, Granted, HeartbeatsReply, HeartbeatsRequest, LeaseReply, LeaseRequest, NotLeader, lease_reply,

@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 use tokio::sync::watch;
 
 use crate::pki;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::{Address, ClusterEpoch, NodeName, TrustAnchor};
+use blixard_model::types::{Address, ClusterEpoch, NodeName, TrustAnchor};
 use futures_util::future::join_all;
 
 use super::{MemberDirectory, Transport, connect};

@@ -14,7 +14,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use blixard_core::driver::wire;
-use blixard_core::types::{Address, ClusterId, NodeId, RaftId, Server};
+use blixard_model::types::{Address, ClusterId, NodeId, RaftId, Server};
 use blixard_proto::peer as proto;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{RaftEnd, RaftFrame};

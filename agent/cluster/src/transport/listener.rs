@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_core::types::{Hash, NodeId};
+use blixard_model::types::{Hash, NodeId};
 use blixard_proto::peer::join_server::JoinServer;
 use blixard_proto::peer::peer_server::PeerServer;
 use futures_util::future::BoxFuture;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::command::CommandResponse;
 use blixard_core::driver::Position;
-use blixard_core::format;
-use blixard_core::types::{ClusterId, Level, NodeId, RaftId};
+use blixard_model::command::CommandResponse;
+use blixard_model::format;
+use blixard_model::types::{ClusterId, Level, NodeId, RaftId};
 use blixard_proto::peer as proto;
 use blixard_proto::peer::follow_reply::Told;
 use blixard_proto::peer::forward_reply::Result as Reply;

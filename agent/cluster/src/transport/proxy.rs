@@ -1,7 +1,7 @@
 //! Proxies local API requests to another host: to a server, which serves them like those of its own clients, or to the
 //! host of an instance.
 
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 use blixard_proto::compat::RUNS_OLDER_AGENT;
 use blixard_sys::error_chain;
 use tonic::body::Body;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use blixard_core::types::{Hash, Level, Server, Timestamp, TokenId};
+use blixard_model::types::{Hash, Level, Server, Timestamp, TokenId};
 use blixard_proto::peer::admit_reply::Result as Reply;
 use blixard_proto::peer::join_client::JoinClient;
 use blixard_proto::peer::{AdmitReply, RedeemRequest};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use blixard_core::types::{Address, Hash, NodeId, Timestamp};
+use blixard_model::types::{Address, Hash, NodeId, Timestamp};
 use blixard_proto::peer::join_client::JoinClient;
 use blixard_proto::peer::renew_reply::Result as Reply;
 use blixard_proto::peer::{RenewReply, RenewRequest};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 

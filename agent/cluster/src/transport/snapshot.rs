@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::driver::Position;
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{SnapshotChunk, SnapshotRequest};
 use blixard_sys::background;

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use blixard_cluster::store::{BackupError, BackupHeader, read_backup, write_backup};
-use blixard_core::types::{Level, Timestamp};
+use blixard_model::types::{Level, Timestamp};
 
 use super::*;
 

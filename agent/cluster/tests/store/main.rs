@@ -12,12 +12,12 @@ use std::{fs, io};
 
 use blixard_cluster::store::{ChunkError, FsStoreDir, IncomingSnapshot, Store, StoreError, rows_of};
 use blixard_cluster::wal::{Replay, Wal};
-use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::{
     Checkpoint, CommitOnDisk, Content, Driver, Membership, Position, Recovered, Settings, Write,
 };
 use blixard_core::state::{RowChange, Table};
-use blixard_core::types::RaftId;
+use blixard_model::NEWER_AGENT_HINT;
+use blixard_model::types::RaftId;
 use raft::eraftpb::HardState;
 use redb::TableDefinition;
 

@@ -5,11 +5,11 @@ use std::sync::LazyLock;
 
 use blixard_cluster::store::Store;
 use blixard_cluster::wal::Wal;
-use blixard_core::command::{Command, Entry, NewNode};
 use blixard_core::driver::{Checkpoint, Content, Driver, Membership, Position, Recovered, Settings, Write};
-use blixard_core::manifest::VmSpec;
 use blixard_core::state::{RowChange, State, StateLoader, Table};
-use blixard_core::types::{ClusterId, Hash, Hypervisor, Level, RaftId, Term, Timestamp};
+use blixard_model::command::{Command, Entry, NewNode};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{ClusterId, Hash, Hypervisor, Level, RaftId, Term, Timestamp};
 use blixard_testkit::faulty_disk::FaultyDisk;
 use blixard_testkit::random::Random;
 
@@ -167,7 +167,7 @@ fn command(number: u64) -> Entry {
                 address: "10.0.0.1:7420".parse().unwrap(),
                 key: Hash::of(b"alpha"),
                 understands: Level::NEWEST,
-                role: blixard_core::types::NodeRole::Auto,
+                role: blixard_model::types::NodeRole::Auto,
             },
             listed_servers: 1,
         },

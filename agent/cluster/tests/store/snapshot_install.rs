@@ -5,10 +5,10 @@ use std::fs;
 
 use blixard_cluster::store::{FsStoreDir, IncomingSnapshot, Store, StoreError};
 use blixard_cluster::wal::{Replay, Wal};
-use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::{Checkpoint, Driver, LogStore as _, Membership, Position, Recovered, Settings};
 use blixard_core::state::{RowChange, Table};
-use blixard_core::types::RaftId;
+use blixard_model::NEWER_AGENT_HINT;
+use blixard_model::types::RaftId;
 use blixard_testkit::faulty_disk::{Fault, FaultyDisk};
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};

@@ -5,7 +5,7 @@ use std::panic::AssertUnwindSafe;
 
 use blixard_cluster::wal::{Disk, DiskFile, Replay, Wal};
 use blixard_core::driver::{Driver, LogStore, Membership, Position, Recovered, Settings, wire};
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 use blixard_testkit::faulty_disk::FaultyDisk;
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, ManifestOrigin, NodeInfo};
-use blixard_core::manifest::{Manifest, PlacementRules, SchedulingPolicy, VmSpec};
 use blixard_core::schedule::{Capacity, Pass, SLICE_BUDGET};
 use blixard_core::state::State;
-use blixard_core::types::{
+use blixard_model::command::{Command, ManifestOrigin, NodeInfo};
+use blixard_model::manifest::{Manifest, PlacementRules, SchedulingPolicy, VmSpec};
+use blixard_model::types::{
     Availability, Hypervisor, Labels, NodeEpoch, NodeId, NodeRole, Nonce, Term, Timestamp, VmName,
 };
 use blixard_testkit::fixture::{self, ANONYMOUS_KEY, store_path};

@@ -12,9 +12,9 @@ use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use blixard_core::manifest::{SchedulingPolicy, Strategy};
 use blixard_core::schedule::LossEstimator;
-use blixard_core::types::Timestamp;
+use blixard_model::manifest::{SchedulingPolicy, Strategy};
+use blixard_model::types::Timestamp;
 use cluster::{Cluster, Timing};
 use workload::{hosts, lower_bound, vms};
 

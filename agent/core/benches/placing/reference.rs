@@ -1,6 +1,6 @@
 //! Reference algorithms on plain arrays, with no state machine and no names.
 
-use blixard_core::types::Resources;
+use blixard_model::types::Resources;
 
 use crate::workload::{Host, Vm};
 

@@ -1,6 +1,6 @@
 //! Synthetic hosts and VMs. A quarter of the hosts have a GPU, which 5 % of the VMs require.
 
-use blixard_core::types::Resources;
+use blixard_model::types::Resources;
 use blixard_testkit::random::Random;
 
 const HOSTS_PER_RACK: usize = 40;

@@ -6,13 +6,13 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
+use blixard_model::types::RaftId;
 use raft::eraftpb::{Entry, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raft_prost::Message as _;
 
 use super::Checkpoint;
 use super::recovered::{Position, Recovered};
-use crate::types::RaftId;
 
 /// Memory used by an entry in addition to its payload.
 const ENTRY_OVERHEAD: u64 = size_of::<Entry>() as u64;

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use blixard_model::types::RaftId;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use raft_prost::Message as _;
 use serde::{Deserialize, Serialize};
-
-use crate::types::RaftId;
 
 /// The servers of a Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::types::RaftId;
+
 use super::{Committed, Content, Position};
-use crate::types::RaftId;
 
 /// Proposals appended on this server whose outcome is not known yet. `T` identifies the waiter.
 ///

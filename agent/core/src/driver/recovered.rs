@@ -1,12 +1,12 @@
 //! The state recovered from the WAL and the store at startup, and its consistency checks.
 
+use blixard_model::types::RaftId;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use serde::{Deserialize, Serialize};
 
 use super::membership::{self, Membership, UnreadableEntry};
 use super::{Checkpoint, Settings, message};
 use crate::REPLACE_NODE_HINT;
-use crate::types::RaftId;
 
 /// The index and term of a log entry. Entries with equal positions are identical.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::{LeaseTerms, RaftId};
+use blixard_model::types::{LeaseTerms, RaftId};
 
 /// The duration of a tick in the agent.
 pub const TICK: Duration = Duration::from_millis(10);
@@ -50,7 +50,7 @@ impl Settings {
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: HEARTBEAT_TICKS,
             lease_margin_ticks: lease_margin_ticks(LeaseTerms::DEFAULT),
-            max_command_bytes: crate::command::MAX_BYTES,
+            max_command_bytes: blixard_model::command::MAX_BYTES,
             max_message_bytes: 512 << 10,
             max_inflight_messages: 256,
             max_uncommitted_bytes: 16 << 20,

@@ -1,11 +1,11 @@
 //! Store checkpoints, up to which the log can be compacted, and snapshots for followers that need compacted entries.
 
+use blixard_model::types::RaftId;
 use raft::eraftpb::Message;
 use raft::{Progress, ProgressState, SnapshotStatus};
 use serde::{Deserialize, Serialize};
 
 use super::{Driver, Membership, Position, RefusedMessage, Role, Settings, message};
-use crate::types::RaftId;
 
 /// The latest position up to which the store is durable, and the membership at that position.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -1,9 +1,9 @@
 //! Read-only view of a driver: role, term, membership and replication progress.
 
+use blixard_model::types::RaftId;
 use raft::StateRole;
 
 use super::{Driver, Membership};
-use crate::types::RaftId;
 
 /// A leader promotes a learner only if it lags by fewer entries than this.
 pub const CAUGHT_UP_ENTRIES: u64 = 100;
@@ -24,7 +24,7 @@ pub struct SoftState {
 
 /// The driver's state, for status output and metrics.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Status {
+pub struct DriverStatus {
     pub soft: SoftState,
     pub term: u64,
     pub commit: u64,
@@ -89,14 +89,14 @@ impl Driver {
         self.raw.raft.term
     }
 
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> DriverStatus {
         let raft = &self.raw.raft;
         let mut peers: Vec<Peer> = match self.soft_state().role {
             Role::Leader => raft.prs().iter().filter(|(id, _)| **id != raft.id).map(|(id, _)| self.peer(*id)).collect(),
             Role::Follower | Role::Candidate => Vec::new(),
         };
         peers.sort_by_key(|peer| peer.id);
-        Status {
+        DriverStatus {
             soft: self.soft_state(),
             term: raft.term,
             commit: raft.raft_log.committed,

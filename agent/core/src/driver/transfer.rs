@@ -6,8 +6,9 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use blixard_model::types::RaftId;
+
 use super::{Driver, Peer, ProposeError, Role, TICK};
-use crate::types::RaftId;
 
 /// A stalled leader gives way only to servers that are this many times as fast, so that leadership does not circle
 /// among slow disks.

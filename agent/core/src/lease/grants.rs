@@ -9,10 +9,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::command::Command;
-use crate::fence::SUSPENSION_SINCE;
+use blixard_model::command::Command;
+use blixard_model::fence::SUSPENSION_SINCE;
+use blixard_model::types::{BootTime, Failover, LeaseTerms, Need, NodeEpoch, NodeId};
+
 use crate::state::{Arming, FailoverState, State};
-use crate::types::{BootTime, Failover, LeaseTerms, Need, NodeEpoch, NodeId};
 
 /// Maximum interval between two checks of all leases. It bounds the delay until a new lease is tracked, and until a
 /// decision is made or repeated.
@@ -254,11 +255,12 @@ fn open_epochs(state: &State) -> impl Iterator<Item = (NodeId, NodeEpoch, &Armin
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{InstancePhase, ManifestOrigin};
+    use blixard_model::manifest::Manifest;
+    use blixard_model::types::{Availability, Hash, Nonce};
+
     use super::*;
-    use crate::command::{InstancePhase, ManifestOrigin};
-    use crate::manifest::Manifest;
     use crate::state::tests::{Fixture, NEXT_BOOT, vm};
-    use crate::types::{Availability, Hash, Nonce};
 
     fn at(seconds: u64) -> BootTime {
         BootTime(seconds * 1_000_000_000)
@@ -361,7 +363,7 @@ mod tests {
     fn a_newly_armed_node_has_the_full_wait_for_its_first_renewal() {
         let (mut fixture, mut grants) = armed_nodes(1);
         grants.expired(&fixture.state, at(20));
-        fixture.join(2, crate::types::NodeRole::Server);
+        fixture.join(2, blixard_model::types::NodeRole::Server);
         grant(&mut grants, &fixture, 1, 20).unwrap();
         for second in 20..20 + WAIT {
             assert_eq!(grants.expired(&fixture.state, at(second)), [], "after {second} s");

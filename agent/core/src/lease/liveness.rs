@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::Command;
+use blixard_model::command::Command;
+use blixard_model::types::NodeId;
+
 use crate::state::State;
-use crate::types::NodeId;
 
 /// The leader's last contact with each node in its term, in its own ticks.
 #[derive(Debug, Default)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::{BootTime, LeaseTerms};
+use blixard_model::types::{BootTime, LeaseTerms};
 
 /// A sample counts for the rest of its period and for the next period.
 const PERIOD_NS: u64 = 3_600_000_000_000;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::fence::{FenceStatus, Stage};
+use blixard_model::fence::{FenceStatus, Stage};
+use blixard_model::types::{LeaseTerms, NodeEpoch, Nonce};
+
 use crate::state::Lease;
-use crate::types::{LeaseTerms, NodeEpoch, Nonce};
 
 /// How long a node waits for a grant before it retries. Earlier requests stay open, and their grants still count.
 pub const RESPONSE_WAIT: Duration = Duration::from_millis(500);
@@ -16,7 +17,7 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub enum RenewalStep {
     /// Do nothing: the fence is clearing or cannot be armed, or the epoch has ended before the fence's deadline.
     Wait,
-    /// Request the epoch after `expected` from the cluster, with [`crate::command::Command::Arm`].
+    /// Request the epoch after `expected` from the cluster, with [`blixard_model::command::Command::Arm`].
     Arm { expected: NodeEpoch, nonce: Nonce },
     /// Arm the fence with the epoch that the cluster has started for its nonce.
     ArmFence { nonce: Nonce, epoch: NodeEpoch, terms: LeaseTerms },

@@ -1,15 +1,16 @@
 //! Tests of individual membership steps.
 
+use blixard_model::command::{Command, InstancePhase, ManifestOrigin, Reply};
+use blixard_model::types::ClusterEpoch;
+
 use super::*;
-use crate::command::{Command, InstancePhase, ManifestOrigin, Reply};
 use crate::driver::{Peer, PeerDisk, Role, SoftState};
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, manifest, new_node, vm};
-use crate::types::ClusterEpoch;
 
 mod model;
 
-fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Status {
+fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> DriverStatus {
     let ids = |ids: &[u64]| ids.iter().copied().map(RaftId).collect::<BTreeSet<_>>();
     let peer = |id: &RaftId| Peer {
         id: *id,
@@ -20,7 +21,7 @@ fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Status {
         ack_delay_ticks: 0,
     };
     let peers = ids(voters).union(&ids(learners)).filter(|id| id.0 != 1).map(peer).collect();
-    Status {
+    DriverStatus {
         soft: SoftState { role: Role::Leader, leader: Some(RaftId(1)) },
         term: 1,
         commit: 9,
@@ -32,7 +33,7 @@ fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Status {
     }
 }
 
-fn next(state: &State, status: &Status) -> Option<MembershipStep> {
+fn next(state: &State, status: &DriverStatus) -> Option<MembershipStep> {
     next_step(state, RaftId(1), status, |_| false)
 }
 
@@ -44,9 +45,9 @@ fn without(node: u64) -> State {
     fixture.state
 }
 
-fn silent(status: Status, silent: &[u64]) -> Status {
+fn silent(status: DriverStatus, silent: &[u64]) -> DriverStatus {
     let quiet = |peer: Peer| Peer { recently_active: !silent.contains(&peer.id.0), ..peer };
-    Status { peers: status.peers.into_iter().map(quiet).collect(), ..status }
+    DriverStatus { peers: status.peers.into_iter().map(quiet).collect(), ..status }
 }
 
 fn added(raft: u64) -> MembershipStep {
@@ -91,7 +92,7 @@ fn learners_are_promoted_once_enough_have_caught_up_for_an_odd_count() {
 fn a_node_from_an_earlier_epoch_is_no_server_until_it_rejoins() {
     let mut fixture = Fixture::of_nodes(2);
     let (_, own) = fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
-    let alone = Status { membership: Membership::bootstrapped_by(own), ..status(&[], &[], &[]) };
+    let alone = DriverStatus { membership: Membership::bootstrapped_by(own), ..status(&[], &[], &[]) };
     assert_eq!(next_step(&fixture.state, own, &alone, |_| false), None);
     fixture.propose(Command::Rejoin { host: new_node(2), was_in: ClusterEpoch::FIRST });
     assert_eq!(next_step(&fixture.state, own, &alone, |_| false), Some(added(4)));
@@ -112,7 +113,7 @@ fn a_fourth_host_is_a_worker_until_a_server_is_lost_and_then_takes_its_place() {
     let mut fixture = auto(4);
     assert_eq!(fixture.state.nodes()[&NodeId(4)].raft, None);
     let lost = |id| id == NodeId(3);
-    let step = |fixture: &Fixture, status: &Status| next_step(&fixture.state, RaftId(1), status, lost);
+    let step = |fixture: &Fixture, status: &DriverStatus| next_step(&fixture.state, RaftId(1), status, lost);
     let all = silent(status(&[1, 2, 3], &[], &[]), &[3]);
     assert_eq!(next(&fixture.state, &all), None, "the unreachable server may return");
     assert_eq!(step(&fixture, &all), Some(MembershipStep::AddServer(NodeId(4))));

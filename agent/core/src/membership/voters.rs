@@ -3,8 +3,9 @@
 //! A server works if its host is reachable and the leader does not report it as lagging. A lagging server does not
 //! respond to the leader, or [its disk has stalled](crate::driver::PeerDisk::Stalled).
 
+use blixard_model::types::NodeId;
+
 use crate::state::State;
-use crate::types::NodeId;
 
 /// Returns whether `server` counts towards a quorum.
 pub fn is_working_server(state: &State, lagging: &[NodeId], server: NodeId) -> bool {

@@ -6,15 +6,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::{Command, Entry, ImageDigests, ManifestOrigin, NewNode, NodeInfo, Reply, SchedulingDecision};
-use crate::lease::is_frozen_without;
-use crate::manifest::Manifest;
-use crate::migration::{self, Mobility};
-use crate::schedule::Pass;
-use crate::state::State;
-use crate::types::{
+use blixard_model::command::{
+    Command, Entry, ImageDigests, ManifestOrigin, NewNode, NodeInfo, Reply, SchedulingDecision,
+};
+use blixard_model::manifest::Manifest;
+use blixard_model::migration::{self, Mobility};
+use blixard_model::types::{
     ClusterId, Hash, InstanceId, Level, Need, NodeId, NodeName, NodeRole, Nonce, StorePath, Term, Timestamp,
 };
+
+use crate::lease::is_frozen_without;
+use crate::schedule::Pass;
+use crate::state::State;
 
 mod drain_plan;
 mod hosts;

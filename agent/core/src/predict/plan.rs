@@ -3,11 +3,12 @@
 
 use std::fmt;
 
-use crate::command::InstancePhase;
-use crate::manifest::{Manifest, PrivateNetworks, UpdatePolicy, VmDifference, VmSpec};
-use crate::refusal::Refusal;
+use blixard_model::command::InstancePhase;
+use blixard_model::manifest::{Manifest, PrivateNetworks, UpdatePolicy, VmDifference, VmSpec};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{InstanceId, StorePath};
+
 use crate::state::{CachedState, Owner, Placement, State};
-use crate::types::{InstanceId, StorePath};
 
 const RENAME_ADVICE: &str = "; to use them under a new name, first follow the guide \"Rename or clone a VM\"";
 

@@ -4,9 +4,10 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
-use crate::manifest::{Direction, PrivateNetwork, Protocol, Rule};
+use blixard_model::manifest::{Direction, PrivateNetwork, Protocol, Rule};
+use blixard_model::types::{InstanceId, Interval, InvalidValue, NetworkName, Prefix, RulePeer, VmName, excerpt};
+
 use crate::state::{Resolver, State};
-use crate::types::{InstanceId, Interval, InvalidValue, NetworkName, Prefix, RulePeer, VmName, excerpt};
 
 /// `tcp/5432`, `udp/53` or `icmp`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::manifest::AdoptionPolicy;
+use blixard_model::manifest::AdoptionPolicy;
+use blixard_model::types::{Hash, NodeId, VmName};
+
 use crate::state::State;
-use crate::types::{Hash, NodeId, VmName};
 
 /// The return from the current manifest to an earlier one.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,9 +1,10 @@
 //! How the exits of instances and tasks are reported at the cluster's feature level.
 
-use crate::command::InstancePhase;
+use blixard_model::command::InstancePhase;
+use blixard_model::types::{Exit, InstanceId, Level};
+use blixard_model::unit::Observed;
+
 use crate::state::{Placement, State};
-use crate::types::{Exit, InstanceId, Level};
-use crate::unit::Observed;
 
 /// The level from which all servers can read an [`Exit::Cause`]. Below it, the cause is sent as a message.
 const CAUSES_SINCE: Level = Level(7);

@@ -2,19 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{placements_here, starts};
-use crate::state::{Health, Placement, State};
-use crate::types::{CheckTiming, HealthCheck, InstanceId, NodeId};
-use crate::unit::{CrashLoop, Observed, ObservedVm, UnitPhase};
+use blixard_model::health::{CheckTarget, Health};
+use blixard_model::types::{InstanceId, NodeId};
+use blixard_model::unit::{CrashLoop, Observed, ObservedVm, UnitPhase};
 
-/// A health check of one run of a guest.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CheckTarget {
-    pub check: HealthCheck,
-    pub timing: CheckTiming,
-    /// The unit's restart count, which distinguishes this run from the next.
-    pub run: u32,
-}
+use super::{placements_here, starts};
+use crate::state::{Placement, State};
 
 /// Returns the readiness checks of the guests that run here, each with the health that the cluster knows.
 #[must_use]

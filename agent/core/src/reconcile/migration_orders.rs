@@ -1,8 +1,9 @@
 //! The relay's orders for live migrations, which follow from the state alone.
 
-use crate::migration::{Order, Orders, Phase, Step};
+use blixard_model::migration::{Order, Orders, Phase, Step};
+use blixard_model::types::{InstanceId, NodeId};
+
 use crate::state::State;
-use crate::types::{InstanceId, NodeId};
 
 /// Returns the orders of `node`'s relay.
 #[must_use]

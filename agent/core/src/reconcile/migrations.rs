@@ -1,11 +1,12 @@
 //! A node's part in live migrations: starting the target's paused hypervisor, and removing those that must never run.
 
+use blixard_model::command::{Command, MAX_MESSAGE_CHARS};
+use blixard_model::migration::{Failure, Migration, Phase, Report};
+use blixard_model::types::{Attempt, Failover, InstanceId, NodeId};
+use blixard_model::unit::{Incoming, Observed, UnitPhase, VmUnit};
+
 use super::{KnownAttempts, Reason, UnitAction, UnitChange};
-use crate::command::{Command, MAX_MESSAGE_CHARS};
-use crate::migration::{Failure, Migration, Phase, Report};
 use crate::state::State;
-use crate::types::{Attempt, Failover, InstanceId, NodeId};
-use crate::unit::{Incoming, Observed, UnitPhase, VmUnit};
 
 /// Returns whether `node` should have a paused hypervisor that waits for a guest.
 fn is_receiver(node: NodeId, migration: &Migration) -> bool {

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::replication::{CopyMode, CopyState, Fate, Handover, Order, Orders, PrimaryOrder, Standby, StandbyOrder};
+use blixard_model::replication::{
+    CopyMode, CopyState, Fate, Handover, Order, Orders, PrimaryOrder, Standby, StandbyOrder,
+};
+use blixard_model::types::{Generation, InstanceId, NodeId};
+
 use crate::state::{Instance, State};
-use crate::types::{Generation, InstanceId, NodeId};
 
 /// Returns the orders of `node`'s relay.
 #[must_use]

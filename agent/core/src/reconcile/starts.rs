@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{CheckTarget, KnownAttempts, health, placements_here, updates_live};
-use crate::command::MAX_MESSAGE_CHARS;
-use crate::state::{Health, Placement, State};
-use crate::types::{Exit, HealthCheck, InstanceId, NodeId};
-use crate::unit::{CrashLoop, ExitRecord, Observed, ObservedVm, SLOW_START, UnitPhase, VmUnit};
+use blixard_model::command::MAX_MESSAGE_CHARS;
+use blixard_model::health::{CheckTarget, Health};
+use blixard_model::types::{Exit, HealthCheck, InstanceId, NodeId};
+use blixard_model::unit::{CrashLoop, ExitRecord, Observed, ObservedVm, SLOW_START, UnitPhase, VmUnit};
+
+use super::{KnownAttempts, health, placements_here, updates_live};
+use crate::state::{Placement, State};
 
 /// Returns the instances whose guests run as placed and are not ready yet, each with the time after which it is killed.
 /// A guest that has passed its check has none, and paused guests are left out.

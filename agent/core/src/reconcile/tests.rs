@@ -1,10 +1,11 @@
+use blixard_model::command::Command;
+use blixard_model::manifest::{DiskLimits, UpdatePolicy, VmSpec};
+use blixard_model::types::{Generation, NodeEpoch, RestartPolicy};
+use blixard_model::unit::{ExitRecord, VmUnit};
+
 use super::*;
-use crate::command::Command;
-use crate::manifest::{DiskLimits, UpdatePolicy, VmSpec};
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, id, vm};
-use crate::types::{Generation, NodeEpoch, RestartPolicy};
-use crate::unit::ExitRecord;
 
 const HERE: NodeId = NodeId(1);
 
@@ -151,7 +152,7 @@ fn a_guest_on_a_full_disk_is_paused_and_neither_checked_nor_updated_until_it_res
     let booting = Observed { booting: [id("web-0")].into(), ..observed(&fixture, UnitPhase::Starting) };
     let [full, full_at_boot] = [running.clone(), booting].map(|units| Observed {
         paused: [id("web-0")].into(),
-        disk_faults: [(id("web-0"), crate::unit::DiskFault::Full)].into(),
+        disk_faults: [(id("web-0"), blixard_model::unit::DiskFault::Full)].into(),
         ..units
     });
     for units in [&full, &full_at_boot] {
@@ -163,7 +164,10 @@ fn a_guest_on_a_full_disk_is_paused_and_neither_checked_nor_updated_until_it_res
     let (vms, tasks) = report(HERE, &fixture.state, &full, &KnownAttempts::default());
     fixture.propose(Command::Report { node: HERE, vms, tasks });
     assert_eq!(fixture.placement("web-0").unwrap().message, DISK_FULL);
-    assert_eq!(readiness_checks(HERE, &fixture.state, &running)[&id("web-0")].1, crate::state::Health::WaitingForDisk);
+    assert_eq!(
+        readiness_checks(HERE, &fixture.state, &running)[&id("web-0")].1,
+        blixard_model::health::Health::WaitingForDisk
+    );
     fixture.declare(&[("web", VmSpec { runners: vm("new", 1).runners, ..spec })]);
     fixture.settle();
     assert_eq!(changes(&fixture, &full), []);
@@ -306,8 +310,8 @@ fn unchanged_state_is_not_reported_again() {
 /// A cluster with a task that is placed here.
 fn placed_task() -> Fixture {
     let mut fixture = Fixture::of_nodes(1);
-    let request = crate::types::Resources { cpus: 1, memory_mib: 64, disk_mib: 0 };
-    fixture.propose(Command::RunTask(crate::command::TaskSpec::new(vec!["true".to_owned()], request)));
+    let request = blixard_model::types::Resources { cpus: 1, memory_mib: 64, disk_mib: 0 };
+    fixture.propose(Command::RunTask(blixard_model::command::TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
     fixture
 }
@@ -320,8 +324,8 @@ fn report_tasks(fixture: &mut Fixture, observed: &Observed, attempts: &KnownAtte
     phases
 }
 
-fn claim() -> KnownAttempts {
-    KnownAttempts { claimed: BTreeSet::from([TaskId(1)]), ..KnownAttempts::default() }
+fn reported_running() -> KnownAttempts {
+    KnownAttempts { reported_running: BTreeSet::from([TaskId(1)]), ..KnownAttempts::default() }
 }
 
 fn starts(fixture: &Fixture, observed: &Observed, attempts: &KnownAttempts) -> bool {
@@ -338,10 +342,13 @@ fn observed_task(phase: UnitPhase, exit: Option<Exit>) -> Observed {
 #[test]
 fn a_task_is_started_only_after_it_is_reported_as_running() {
     let mut fixture = placed_task();
-    assert!(!starts(&fixture, &Observed::default(), &claim()));
+    assert!(!starts(&fixture, &Observed::default(), &reported_running()));
     assert_eq!(report_tasks(&mut fixture, &Observed::default(), &KnownAttempts::default()), [TaskPhase::Running]);
-    assert!(starts(&fixture, &Observed::default(), &claim()));
-    assert!(starts(&fixture, &observed_task(UnitPhase::Inactive, None), &claim()), "a start that failed early");
+    assert!(starts(&fixture, &Observed::default(), &reported_running()));
+    assert!(
+        starts(&fixture, &observed_task(UnitPhase::Inactive, None), &reported_running()),
+        "a start that failed early"
+    );
 }
 
 #[test]
@@ -361,7 +368,7 @@ fn a_task_is_cleaned_up_once_the_cluster_has_recorded_its_exit() {
     assert_eq!(changes(&fixture, &over), [], "not before its exit is known");
     assert_eq!(report_tasks(&mut fixture, &over, &KnownAttempts::default()), [TaskPhase::Ended(Exit::Exited(3))]);
     assert_eq!(changes(&fixture, &over), [UnitChange::StopTask(TaskId(1))]);
-    assert!(!starts(&fixture, &Observed::default(), &claim()), "the task has already run");
+    assert!(!starts(&fixture, &Observed::default(), &reported_running()), "the task has already run");
 }
 
 #[test]
@@ -432,6 +439,6 @@ fn a_pause_during_the_boot_is_reported_without_a_message() {
     let paused = Observed { paused: [id("web-0")].into(), ..booting.clone() };
     let (vms, tasks) = report(HERE, &fixture.state, &paused, &KnownAttempts::default());
     fixture.propose(Command::Report { node: HERE, vms, tasks });
-    assert_eq!(fixture.state.health(&id("web-0")), Some(crate::state::Health::Paused));
+    assert_eq!(fixture.state.health(&id("web-0")), Some(blixard_model::health::Health::Paused));
     assert_eq!(phases(&fixture, &booting), [InstancePhase::Starting]);
 }

@@ -5,7 +5,7 @@
 //! leader therefore tracks for how long its wall clock has kept pace with its monotonic clock. Any timestamp that this
 //! period cannot explain is at least as old as the period.
 
-use crate::types::Timestamp;
+use blixard_model::types::Timestamp;
 
 /// A larger difference between the progress of the two clocks is a jump.
 const JUMP_MS: u64 = 500;

@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use crate::command::Command;
-use crate::service::floating::{Decision, Holder};
-use crate::state::{Health, State};
-use crate::types::{Availability, Failover, NodeId, VmName};
+use blixard_model::command::Command;
+use blixard_model::health::Health;
+use blixard_model::service::floating::{Decision, Holder};
+use blixard_model::types::{Availability, Failover, NodeId, VmName};
+
+use crate::state::State;
 
 /// Why a host cannot hold a floating address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -1,6 +1,6 @@
 //! The progress of volume jobs, which is not in the log. It postpones the timeouts of updates and migrations.
 
-use crate::types::{InstanceId, Timestamp};
+use blixard_model::types::{InstanceId, Timestamp};
 
 /// What the leader has seen of a running or recent volume job.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::{Command, SchedulingDecision};
+use blixard_model::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
+
 use super::maintenance::migrations;
 use super::maintenance::rollouts::Rollouts;
 use super::maintenance::stops::Stops;
@@ -11,9 +14,7 @@ use super::policy::reserve::Reserve;
 use super::policy::sweep::Sweep;
 use super::policy::{preemption, reports, spread};
 use super::{Clock, JobProgress, SLICE_BUDGET, floating};
-use crate::command::{Command, SchedulingDecision};
 use crate::state::{QueueOrder, State};
-use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
 
 /// Each slice starts by reading all nodes. A larger cluster gets longer slices, so that this stays a small part.
 const NODES_PER_EXTRA_UNIT: usize = 4;

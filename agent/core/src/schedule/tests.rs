@@ -7,14 +7,14 @@ mod rules;
 mod runners;
 mod shared_storage;
 
+use blixard_model::command::{InstancePhase, NodeInfo, TaskSpec};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Availability, Failover, Labels, Priority, Resources, TaskId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{InstancePhase, NodeInfo, TaskSpec};
-use crate::manifest::VmSpec;
 use crate::schedule::placement::prefetch;
 use crate::state::tests::{Fixture, id, node_info, register, vm};
-use crate::types::{Availability, Failover, Labels, Priority, Resources, TaskId};
 
 fn update_node_info(fixture: &mut Fixture, node: u64, change: impl FnOnce(&mut NodeInfo)) {
     let mut offered = node_info();
@@ -152,7 +152,7 @@ fn the_target_of_a_running_instance_is_known_before_it_stops() {
     let stop = Command::Unplace { instance: id("web-0"), generation: Generation(1), to: None };
     let next =
         |fixture: &Fixture| prefetch::needed_for(&fixture.state, &stop).map(|needed| (needed.node, needed.runner));
-    fixture.report("web-0", InstancePhase::Ended(crate::types::Exit::NotStarted));
+    fixture.report("web-0", InstancePhase::Ended(blixard_model::types::Exit::NotStarted));
     assert_eq!(next(&fixture), None, "the instance is not running");
     fixture.report("web-0", InstancePhase::Running);
     fixture.propose(Command::SetAvailability {
@@ -207,7 +207,7 @@ fn a_vm_that_outgrows_its_node_moves_after_it_has_stopped() {
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(1));
     assert!(fixture.placement("web-0").unwrap().stopping);
-    fixture.report("web-0", crate::command::InstancePhase::Stopped);
+    fixture.report("web-0", blixard_model::command::InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(2));
 }
@@ -242,7 +242,7 @@ fn a_vm_with_a_volume_that_was_stopped_starts_where_its_volume_is_or_waits() {
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(1));
     fixture.propose(run(false));
-    fixture.report("web-0", crate::command::InstancePhase::Stopped);
+    fixture.report("web-0", blixard_model::command::InstancePhase::Stopped);
     fixture.declare(&[("db", VmSpec { vcpus: 2, ..vm("db", 1) })]);
     fixture.settle();
     assert_eq!(fixture.node_of("db-0"), Some(1));
@@ -256,7 +256,7 @@ fn a_vm_with_a_volume_that_was_stopped_starts_where_its_volume_is_or_waits() {
     let elsewhere = Command::Place { instance: id("web-0"), node: NodeId(2), generation: Generation(2) };
     assert!(fixture.decide(elsewhere).refusal().is_some_and(|why| why.to_string().contains("volumes")));
     fixture.declare(&[]);
-    fixture.report("db-0", crate::command::InstancePhase::Stopped);
+    fixture.report("db-0", blixard_model::command::InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(1));
 }
@@ -276,7 +276,7 @@ fn a_pinned_instance_runs_only_on_its_node() {
     fixture.declare(&[("web", on(2))]);
     fixture.settle();
     assert!(fixture.placement("web-0").unwrap().stopping);
-    fixture.report("web-0", crate::command::InstancePhase::Stopped);
+    fixture.report("web-0", blixard_model::command::InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(2));
     fixture.declare(&[("web", on(4))]);
@@ -361,7 +361,7 @@ fn a_sliced_pass_gives_the_same_result_as_a_full_pass() {
     let mut pass = Pass::at(Timestamp(0));
     while !pass.is_finished() {
         for decision in pass.decide(&sliced.state, 1) {
-            assert_eq!(sliced.decide(decision), crate::command::Reply::Done);
+            assert_eq!(sliced.decide(decision), blixard_model::command::Reply::Done);
         }
     }
     assert_eq!(sliced.state.instances(), whole.state.instances());
@@ -380,7 +380,7 @@ fn a_crash_looping_instance_is_tried_on_one_other_node() {
     let first = fixture.node_of("web-0");
     assert!(!ends(&mut fixture, "web-0", 6));
     assert!(ends(&mut fixture, "web-0", 7));
-    fixture.report("web-0", crate::command::InstancePhase::Stopped);
+    fixture.report("web-0", blixard_model::command::InstancePhase::Stopped);
     fixture.settle();
     let second = fixture.node_of("web-0");
     assert!(second.is_some() && second != first);

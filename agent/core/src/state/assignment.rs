@@ -7,14 +7,14 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::RunnersDigest;
+use blixard_model::format::{self, Unreadable};
+use blixard_model::network::{self, Directory};
+use blixard_model::types::{Need, NodeId, Priority, RaftId, VmName};
 use serde::{Deserialize, Serialize};
 
 use super::rows::{Dirty, RowError};
 use super::{Counters, RowChange, State, Table};
-use crate::command::RunnersDigest;
-use crate::format::{self, Unreadable};
-use crate::network::{self, Directory};
-use crate::types::{Need, NodeId, Priority, RaftId, VmName};
 
 /// The rows that one node needs, as of one log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -148,12 +148,13 @@ impl State {
 mod tests {
     use std::collections::BTreeMap;
 
+    use blixard_model::command::{Command, TaskSpec};
+    use blixard_model::types::{NodeEpoch, Resources};
+    use blixard_model::unit::{Observed, ObservedVm, UnitPhase};
+
     use super::super::tests::{Fixture, vm};
     use super::*;
-    use crate::command::{Command, TaskSpec};
     use crate::reconcile::{KnownAttempts, reconcile, report};
-    use crate::types::{NodeEpoch, Resources};
-    use crate::unit::{Observed, ObservedVm, UnitPhase};
 
     fn fixture() -> Fixture {
         let mut fixture = Fixture::of_nodes(7);
@@ -195,7 +196,7 @@ mod tests {
     #[test]
     fn a_worker_knows_the_priorities_of_its_vms() {
         let mut fixture = Fixture::of_nodes(2);
-        let router = crate::manifest::VmSpec { priority: Priority::MAX, ..vm("router", 2) };
+        let router = blixard_model::manifest::VmSpec { priority: Priority::MAX, ..vm("router", 2) };
         fixture.declare(&[("router", router), ("web", vm("web", 2))]);
         fixture.settle();
         let node = NodeId(fixture.node_of("router-1").unwrap());
@@ -211,7 +212,7 @@ mod tests {
         let of = |fixture: &Fixture, node| fixture.state.assignment(NodeId(node), fixture.index);
         let before = [6, 7].map(|node| of(&fixture, node));
         let placed = fixture.state.placed_on(NodeId(7)).next().unwrap().to_string();
-        fixture.report(&placed, crate::command::InstancePhase::Running);
+        fixture.report(&placed, blixard_model::command::InstancePhase::Running);
         assert!(of(&fixture, 6).has_same_content(&before[0]) && !of(&fixture, 7).has_same_content(&before[1]));
     }
 

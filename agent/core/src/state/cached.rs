@@ -4,9 +4,10 @@ use std::cell::RefCell;
 use std::ops::Deref;
 use std::rc::Rc;
 
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, VmName};
+
 use super::{State, Vm};
-use crate::manifest::VmSpec;
-use crate::types::{InstanceId, VmName};
 
 /// The state, with the declarations of the last VM kept decoded. A declaration has one runner per replica, so decoding
 /// it for each replica takes quadratic time.

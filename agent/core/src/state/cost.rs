@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::Command;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{NodeId, VmName};
+
 use super::State;
-use crate::command::Command;
-use crate::manifest::VmSpec;
-use crate::types::{NodeId, VmName};
 
 /// Entries that cost more are applied in the background.
 const MAX_INLINE_COST: usize = 512 << 10;

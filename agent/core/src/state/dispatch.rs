@@ -1,11 +1,12 @@
 //! Passes each command to the method that applies it.
 
+use blixard_model::command::{Command, Reply};
+use blixard_model::refusal::Refusal;
+use blixard_model::replication::Handover;
+use blixard_model::types::{Attempt, Timestamp};
+
 use super::State;
 use super::storage::volumes::LocalVolumes;
-use crate::command::{Command, Reply};
-use crate::refusal::Refusal;
-use crate::replication::Handover;
-use crate::types::{Attempt, Timestamp};
 
 /// What the entry that is being applied gives to the copies and migrations that it begins.
 #[derive(Clone, Copy)]

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use blixard_model::command::Entry;
+use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::packed::Packed;
-use crate::command::Entry;
-use crate::types::{InstanceId, NodeId, Timestamp};
 
 mod copy;
 mod kind;

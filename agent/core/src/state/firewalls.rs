@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use blixard_model::firewall::{FirewallDirectory, FirewallReport, Policy, ResolvedRule};
+use blixard_model::manifest::{Direction, Manifest, Rule, Service};
+use blixard_model::types::{AddressSet, Hash, Interval, NodeId, Prefix, RulePeer, VmName};
+
 use super::State;
-use crate::firewall::{FirewallDirectory, FirewallReport, Policy, ResolvedRule};
-use crate::manifest::{Direction, Manifest, Rule, Service};
-use crate::types::{AddressSet, Hash, Interval, NodeId, Prefix, RulePeer, VmName};
 
 /// Private, shared, loopback, link-local, multicast and reserved addresses (RFC 6890), and Teredo and 6to4, which embed any.
 const NOT_PUBLIC: &str = "0.0.0.0/8 10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 172.16.0.0/12 192.0.0.0/24 \

@@ -1,14 +1,15 @@
-//! The holders of floating addresses. [`crate::service::floating`] has the protocol.
+//! The holders of floating addresses. [`blixard_model::service::floating`] has the protocol.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use blixard_model::command::Reply;
+use blixard_model::manifest::Service;
+use blixard_model::refusal::Refusal;
+use blixard_model::service::floating::{Decision, Holder, HolderLease};
+use blixard_model::types::{Attempt, Failover, NodeId, VmName};
+
 use super::{ManualFailoverReason, NodeEvent, State};
-use crate::command::Reply;
-use crate::manifest::Service;
-use crate::refusal::Refusal;
-use crate::service::floating::{Decision, Holder, HolderLease};
-use crate::types::{Attempt, Failover, NodeId, VmName};
 
 impl State {
     /// Returns the holders, also of addresses that are no longer declared.

@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use blixard_model::manifest::{DiskLimits, Strategy, VmSpec};
+use blixard_model::replication::Fate;
+use blixard_model::types::{Hypervisor, InstanceId, NodeId, Priority, Resources, StorePath, TaskId, VmName};
+use blixard_model::unit::VmUnit;
+
 use super::packed::Packed;
 use super::rows::Dirty;
 use super::storage::disk_ledger::DiskLedger;
 use super::workload::runners::UndeclaredRunners;
 use super::{Instance, Placement, Rollout, State, Task, Vm};
-use crate::manifest::{DiskLimits, Strategy, VmSpec};
-use crate::replication::Fate;
-use crate::types::{Hypervisor, InstanceId, NodeId, Priority, Resources, StorePath, TaskId, VmName};
-use crate::unit::VmUnit;
 
 mod migrations;
 pub(super) mod queue;

@@ -3,13 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::manifest::{HostPorts, Manifest, PrivateNetwork, PrivateNetworks, Protocol, Violation};
+use blixard_model::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
+use blixard_model::refusal::Refusal;
+use blixard_model::service::ServiceDirectory;
+use blixard_model::types::{Address, HostSlot, Need, NetworkName, NodeId, Subnet, Timestamp, VmName};
+
 use super::rows::Dirty;
 use super::{Node, State};
-use crate::manifest::{HostPorts, Manifest, PrivateNetwork, PrivateNetworks, Protocol, Violation};
-use crate::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
-use crate::refusal::Refusal;
-use crate::service::ServiceDirectory;
-use crate::types::{Address, HostSlot, Need, NetworkName, NodeId, Subnet, Timestamp, VmName};
 
 impl State {
     pub fn private_networks(&self) -> &PrivateNetworks {

@@ -7,11 +7,10 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use blixard_model::format::{self, Unreadable};
+use blixard_model::types::Level;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::format::{self, Unreadable};
-use crate::types::Level;
 
 /// A value in its stored encoding, which uses a third of the memory of the decoded value. Every access decodes it.
 #[derive(Clone, Debug)]

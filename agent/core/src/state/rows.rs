@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use blixard_model::command::NodeInfo;
+use blixard_model::format::{self, Unreadable};
+use blixard_model::types::{Hash, InstanceId, Level, NodeId, TaskId, TaskName, TokenId, UserName, VmName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -12,9 +15,6 @@ use super::workload::vms::{RunnerKey, VmHeader};
 use super::{
     Instance, Lease, ManifestRecord, Node, NodeLiveness, PendingManifest, Rollout, State, Table, Task, Token, Vm,
 };
-use crate::command::NodeInfo;
-use crate::format::{self, Unreadable};
-use crate::types::{Hash, InstanceId, Level, NodeId, TaskId, TaskName, TokenId, UserName, VmName};
 
 /// A row to write, or to delete if `value` is `None`.
 #[derive(Clone, PartialEq, Eq, Debug)]

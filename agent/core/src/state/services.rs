@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::{Health, Instance, Placement, State};
-use crate::manifest::services::{ServiceViolation, invalid};
-use crate::manifest::{InvalidField, Manifest, Service, Services};
-use crate::network::PathFault;
-use crate::refusal::Refusal;
-use crate::service::{Backends, Departure, Replica, ServiceDirectory, ServiceReport, StopDelay};
-use crate::types::{InstanceId, NodeId, VmName};
-use crate::unit::VmUnit;
+use blixard_model::health::Health;
+use blixard_model::manifest::services::{ServiceViolation, invalid};
+use blixard_model::manifest::{InvalidField, Manifest, Service, Services};
+use blixard_model::network::PathFault;
+use blixard_model::refusal::Refusal;
+use blixard_model::service::{Backends, Departure, Replica, ServiceDirectory, ServiceReport, StopDelay};
+use blixard_model::types::{InstanceId, NodeId, VmName};
+use blixard_model::unit::VmUnit;
+
+use super::{Instance, Placement, State};
 
 /// How likely a replica is to answer a connection, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -8,10 +8,9 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::{CommandResponse, Reply, Request};
+use blixard_model::types::ClientId;
 use serde::{Deserialize, Serialize};
-
-use crate::command::{CommandResponse, Reply, Request};
-use crate::types::ClientId;
 
 /// The number of entries after which an idle client is evicted. A request is valid for the same number of entries, so
 /// none can arrive after the eviction.
@@ -96,8 +95,9 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::types::TaskId;
+
     use super::*;
-    use crate::types::TaskId;
 
     const CLIENT: ClientId = ClientId(7);
 

@@ -1,10 +1,10 @@
 //! The tables that store the state's rows.
 
+use blixard_model::types::Level;
 use serde::{Deserialize, Serialize};
 
 use super::storage::volumes;
 use super::workload::rollouts;
-use crate::types::Level;
 
 /// A table of the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -106,7 +106,7 @@ impl Table {
             Self::Occasions => Level(4),
             Self::Files => Level(5),
             Self::Users | Self::Traces => Level(6),
-            Self::ManifestContents | Self::ManifestParts => crate::command::MANIFEST_PARTS_SINCE,
+            Self::ManifestContents | Self::ManifestParts => blixard_model::command::MANIFEST_PARTS_SINCE,
             #[cfg(feature = "next-level")]
             Self::Greetings => Level(12),
         }

@@ -1,15 +1,16 @@
+use blixard_model::command::{
+    InstancePhase, MAX_MESSAGE_CHARS, ManifestOrigin, ManifestReply, Presence, TaskPhase, TaskSpec, VmReport,
+};
+use blixard_model::types::{Exit, StorePath};
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{
-    InstancePhase, MAX_MESSAGE_CHARS, ManifestOrigin, ManifestReply, Presence, TaskPhase, TaskSpec, VmReport,
-};
 use crate::schedule::schedule;
-use crate::types::{Exit, StorePath};
 
 mod fixture;
 mod index;
 mod migration;
+mod refusals;
 mod requests;
 mod rules;
 mod standby;
@@ -179,7 +180,7 @@ fn with_most_hosts_adoption_a_new_manifest_waits_for_a_majority_or_an_operator()
     let mut fixture = Fixture::of_nodes(4);
     let with = |replicas| {
         let mut manifest = manifest(&[("web", vm("web", replicas))]);
-        manifest.cluster.adopt = crate::manifest::AdoptionPolicy::MostHosts;
+        manifest.cluster.adopt = blixard_model::manifest::AdoptionPolicy::MostHosts;
         manifest
     };
     let mut offer = |node, replicas| {
@@ -267,7 +268,7 @@ fn a_task_runs_once_and_its_exit_is_kept() {
     let spec = TaskSpec::new(vec!["true".to_owned()], request);
     assert_eq!(fixture.propose(Command::RunTask(spec)), Reply::Task(TaskId(1)));
     fixture.settle();
-    let report = |phase| crate::command::TaskReport { task: TaskId(1), phase, message: String::new() };
+    let report = |phase| blixard_model::command::TaskReport { task: TaskId(1), phase, message: String::new() };
     let over = TaskPhase::Ended(Exit::Exited(3));
     for phase in [TaskPhase::Running, over, TaskPhase::Running] {
         fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report(phase)] });

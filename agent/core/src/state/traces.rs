@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::{Entry, TraceParent};
+use blixard_model::types::{InstanceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{EventKind, InstanceEvent, State};
-use crate::command::{Entry, TraceParent};
-use crate::types::{InstanceId, Timestamp};
 
 /// Lifetime of a trace. Not every affected instance restarts, so a later unit change must have another cause.
 const TRACE_TTL_MS: u64 = 3_600_000;
@@ -79,10 +79,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{AuditAction, Command, InstancePhase, Request};
+    use blixard_model::types::{Availability, ClientId, NodeId};
+
     use super::super::tests::{Fixture, TERM, id, vm};
     use super::*;
-    use crate::command::{AuditAction, Command, InstancePhase, Request};
-    use crate::types::{Availability, ClientId, NodeId};
 
     const PARENT: TraceParent = TraceParent { trace: [1; 16], span: [2; 8] };
 
@@ -95,7 +96,8 @@ mod tests {
         let entry = Entry { at: Timestamp(0), decided_in: None, request, command };
         // Bypass `apply`: the fixture compares the state with its rows, which do not include sessions.
         let reply = fixture.state.execute(fixture.index, TERM, &entry);
-        let outcome = fixture.state.take_outcome(crate::command::CommandResponse { index: fixture.index, reply });
+        let outcome =
+            fixture.state.take_outcome(blixard_model::command::CommandResponse { index: fixture.index, reply });
         fixture.store_changes(outcome.changes);
         fixture.state.events_after(before).map(|(_, event)| event.kind()).collect()
     }

@@ -7,9 +7,10 @@
 //! 3. A host forwards across a pulled cable, its own included, only if it has no other replica.
 //! 4. The disruption budget does not rely on a replica that clients are kept from.
 
+use blixard_model::manifest::networks::DEFAULT_LAN;
+use blixard_model::types::{InstanceId, Need, NodeId, VmName};
+
 use super::{Placement, State};
-use crate::manifest::networks::DEFAULT_LAN;
-use crate::types::{InstanceId, Need, NodeId, VmName};
 
 impl State {
     /// Returns a LAN that `node` has lost, of a VM with these needs.

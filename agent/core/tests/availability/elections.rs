@@ -1,7 +1,7 @@
 //! Elections end, and soon.
 
 use blixard_core::driver::{Membership, Message, Recovered, Role, Settings};
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 use blixard_testkit::log_image::Image;
 use blixard_testkit::sim::raft::Replica;
 use raft::eraftpb::MessageType;

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use blixard_core::driver::{Checkpoint, Driver, Membership, Message, ReadId, ReadRounds, Role, Settings, Write};
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::raft::Replica;

@@ -1,6 +1,6 @@
 //! Who leads after a leader's disk stalls, or after it stops.
 
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 
 use super::for_each_seed;
 use super::server::Mutation;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blixard_core::driver::{Driver, Membership, Settings};
 use blixard_core::lease::renewal::{RESPONSE_WAIT, RETRY_DELAY};
-use blixard_core::types::{LeaseTerms, RaftId};
+use blixard_model::types::{LeaseTerms, RaftId};
 use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use blixard_core::command::{Command, ManifestOrigin, NodeInfo};
-use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::state::State;
-use blixard_core::types::{Failover, Hash, Hypervisor, LeaseTerms, NodeId, NodeRole, Resources};
+use blixard_model::command::{Command, ManifestOrigin, NodeInfo};
+use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::types::{Failover, Hash, Hypervisor, LeaseTerms, NodeId, NodeRole, Resources};
 use blixard_testkit::fixture::{self, ANONYMOUS_KEY, host, store_path};
 use serde_json::{from_value, json};
 

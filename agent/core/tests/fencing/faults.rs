@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::command::Command;
 use blixard_core::state::FailoverState;
-use blixard_core::types::{Availability, Failover, InstanceId, LeaseTerms, NodeId, NodeRole};
+use blixard_model::command::Command;
+use blixard_model::types::{Availability, Failover, InstanceId, LeaseTerms, NodeId, NodeRole};
 use blixard_testkit::fixture;
 use blixard_testkit::sim::network::Network;
 

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use blixard_core::fence::{CgroupState, Fence, Stage};
-use blixard_core::reconcile::UnitChange;
 use blixard_core::state::State;
-use blixard_core::types::{BootTime, ClusterEpoch, Failover, Generation, Hash, InstanceId, NodeEpoch, NodeId, RaftId};
-use blixard_core::unit::{Observed, ObservedVm, UnitPhase, VmUnit};
+use blixard_model::fence::{CgroupState, Fence, Stage};
+use blixard_model::types::{BootTime, ClusterEpoch, Failover, Generation, Hash, InstanceId, NodeEpoch, NodeId, RaftId};
+use blixard_model::unit::{Observed, ObservedVm, UnitChange, UnitPhase, VmUnit};
 use blixard_testkit::log_image::Image;
 
 use super::server::{EpochStart, Server};

@@ -1,9 +1,9 @@
 //! The invariants, one function each.
 
-use blixard_core::command::{Command, Reply};
-use blixard_core::fence::Stage;
 use blixard_core::state::State;
-use blixard_core::types::{BootTime, Failover, InstanceId};
+use blixard_model::command::{Command, Reply};
+use blixard_model::fence::Stage;
+use blixard_model::types::{BootTime, Failover, InstanceId};
 
 use super::host::{Host, UnitName};
 use super::world::{HostId, SECOND, Time};

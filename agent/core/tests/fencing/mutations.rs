@@ -1,13 +1,13 @@
 //! Mutations: bugs injected into single components, each of which the simulation must detect.
 
-use blixard_core::command::{Command, Entry, Reply};
 use blixard_core::driver::Position;
-use blixard_core::format;
 use blixard_core::lease::renewal::RenewalStep;
-use blixard_core::reconcile::{UnitAction, UnitChange};
+use blixard_core::reconcile::UnitAction;
 use blixard_core::state::{Cluster, Instance, Lease, State, Table};
-use blixard_core::types::{Availability, Failover, InstanceId, Level, NodeId, Term};
-use blixard_core::unit::Observed;
+use blixard_model::command::{Command, Entry, Reply};
+use blixard_model::format;
+use blixard_model::types::{Availability, Failover, InstanceId, Level, NodeId, Term};
+use blixard_model::unit::{Observed, UnitChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

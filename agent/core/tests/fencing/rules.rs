@@ -1,8 +1,8 @@
 //! One scenario per safety rule. Each scenario must pass, and must fail with the mutation that breaks its rule.
 
-use blixard_core::command::Command;
 use blixard_core::state::FailoverState;
-use blixard_core::types::{Availability, Failover, InstanceId, LeaseTerms, NodeEpoch, NodeId};
+use blixard_model::command::Command;
+use blixard_model::types::{Availability, Failover, InstanceId, LeaseTerms, NodeEpoch, NodeId};
 use blixard_testkit::sim::seeds::assert_panics;
 
 use super::cluster::Declared;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_core::command::{Command, Entry};
 use blixard_core::driver::{
     self, Committed, Content, MembershipChange, Message, Peer, PeerDisk, Position, ReadId, Recovered, Role, Settings,
 };
@@ -12,7 +11,8 @@ use blixard_core::membership::{self, MembershipStep};
 use blixard_core::schedule::maintenance::reboots;
 use blixard_core::schedule::schedule;
 use blixard_core::state::{Arming, State};
-use blixard_core::types::{BootTime, ClusterEpoch, NodeEpoch, NodeId, RaftId, Term, Timestamp};
+use blixard_model::command::{Command, Entry};
+use blixard_model::types::{BootTime, ClusterEpoch, NodeEpoch, NodeId, RaftId, Term, Timestamp};
 use blixard_testkit::log_image::Image;
 use blixard_testkit::sim::raft::Replica;
 

@@ -1,9 +1,9 @@
 //! Disks of servers that stall in an otherwise healthy cluster. A cluster without three voters is left alone.
 
-use blixard_core::command::Command;
 use blixard_core::reconcile::should_reboot;
-use blixard_core::types::{Availability, NodeId};
-use blixard_core::unit::Observed;
+use blixard_model::command::Command;
+use blixard_model::types::{Availability, NodeId};
+use blixard_model::unit::Observed;
 
 use super::world::{HostId, MILLISECOND, SECOND, World};
 

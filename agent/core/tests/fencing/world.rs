@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use blixard_core::driver::{Membership, Recovered};
-use blixard_core::fence::{FenceReply, FenceRequest, Stage};
 use blixard_core::state::State;
-use blixard_core::types::{ClusterEpoch, Failover, Hash, InstanceId, NodeId, RaftId};
+use blixard_model::fence::{FenceReply, FenceRequest, Stage};
+use blixard_model::types::{ClusterEpoch, Failover, Hash, InstanceId, NodeId, RaftId};
 use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::network::Network;
@@ -412,7 +412,7 @@ impl World {
     pub fn is_settled(&self) -> bool {
         let runs = |(id, instance): (&InstanceId, &blixard_core::state::Instance)| {
             let Some(placement) = &instance.placement else { return false };
-            let is_running = placement.phase == blixard_core::command::InstancePhase::Running && !placement.stopping;
+            let is_running = placement.phase == blixard_model::command::InstancePhase::Running && !placement.stopping;
             let alive = self.alive(id);
             is_running && alive.len() == 1 && self.hosts[&alive[0]].node == placement.node
         };

@@ -1,9 +1,9 @@
 //! Golden encoding of level 10: kept client addresses, outbound and shared addresses, port ranges and host ports.
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::format::level_of_entry;
-use blixard_core::manifest::Manifest;
-use blixard_core::types::Level;
+use blixard_model::command::{Command, Entry};
+use blixard_model::format::level_of_entry;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use serde_json::{Value, json};
 

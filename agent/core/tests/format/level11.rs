@@ -1,9 +1,9 @@
 //! Golden encoding of level 11: the record of a manifest that no host has declared.
 
-use blixard_core::command::{Command, Entry, ManifestOrigin};
-use blixard_core::manifest::Manifest;
 use blixard_core::state::State;
-use blixard_core::types::Level;
+use blixard_model::command::{Command, Entry, ManifestOrigin};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, TERM, entry, samples};
 
 use super::assert_golden_encoding;

@@ -1,8 +1,8 @@
 //! Golden encoding of level 2: entries that use its features, and the resulting rows.
 
-use blixard_core::command::{Command, Entry, InstancePhase, ManifestOrigin, VmReport, VolumeDirectory};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Exit, Generation, Level, NodeId, Timestamp};
+use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, VmReport, VolumeDirectory};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Exit, Generation, Level, NodeId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, samples};
 
 use super::assert_golden_encoding;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::{Command, Entry, InstancePhase, RolloutStep, TaskSpec, VmReport};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Generation, Level, NodeId, Resources, TaskId, Timestamp};
+use blixard_model::command::{Command, Entry, InstancePhase, RolloutStep, TaskSpec, VmReport};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Generation, Level, NodeId, Resources, TaskId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::assert_golden_encoding;

@@ -1,12 +1,12 @@
 //! Golden encoding of level 4: tasks with terms, scheduled tasks, and an instance that is paused and then leaves a node
 //! because of a crash loop.
 
-use blixard_core::command::{
+use blixard_model::command::{
     Command, Entry, InstancePhase, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec, VmReport,
 };
-use blixard_core::format::level_of;
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Exit, Generation, Level, NodeId, Resources, TaskId, Timestamp};
+use blixard_model::format::level_of;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Exit, Generation, Level, NodeId, Resources, TaskId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::assert_golden_encoding;

@@ -1,9 +1,9 @@
 //! Golden encoding of level 5: live updates, set per VM and per cluster; a pinned VM with host requirements and an
 //! address; backup times; and a guest's saved files.
 
-use blixard_core::command::{Command, Entry, SavedFiles, VolumeDirectory};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Generation, Level, NodeId, Timestamp};
+use blixard_model::command::{Command, Entry, SavedFiles, VolumeDirectory};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Generation, Level, NodeId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::assert_golden_encoding;

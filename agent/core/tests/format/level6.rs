@@ -1,8 +1,8 @@
 //! Golden encoding of level 6: users, a request's audit record and trace, and port faults.
 
-use blixard_core::command::{AuditAction, Command, Entry, Request, TraceParent, User};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{ClientId, Hash, Level, Timestamp, UserRole};
+use blixard_model::command::{AuditAction, Command, Entry, Request, TraceParent, User};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{ClientId, Hash, Level, Timestamp, UserRole};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::assert_golden_encoding;

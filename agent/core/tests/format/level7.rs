@@ -1,8 +1,8 @@
 //! Golden encoding of level 7: CPU overcommit, host addresses, and a placement that skips reserved addresses.
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Generation, Level, NodeId};
+use blixard_model::command::{Command, Entry};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Generation, Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, offer, samples};
 
 use super::assert_golden_encoding;

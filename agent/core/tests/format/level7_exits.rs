@@ -1,8 +1,8 @@
 //! Golden encoding of level 7: exit causes, timeouts, check timings and restart counts.
 
-use blixard_core::command::{Command, Entry, InstancePhase, VmReport};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Exit, ExitCause, Generation, Level, NodeId};
+use blixard_model::command::{Command, Entry, InstancePhase, VmReport};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Exit, ExitCause, Generation, Level, NodeId};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::assert_golden_encoding;

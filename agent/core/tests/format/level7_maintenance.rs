@@ -1,9 +1,9 @@
 //! Golden encoding of level 7: accepted downtime, forced stops, and a release on probation.
 
-use blixard_core::command::{Command, Downtime, Entry, RolloutStep};
-use blixard_core::format::level_of_entry;
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Availability, Generation, InstanceId, Level, NodeId};
+use blixard_model::command::{Command, Downtime, Entry, RolloutStep};
+use blixard_model::format::level_of_entry;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Availability, Generation, InstanceId, Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, offer, samples};
 
 use super::assert_golden_encoding;

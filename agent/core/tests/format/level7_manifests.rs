@@ -1,10 +1,10 @@
 //! Level 7: a host offers its manifest by hash, and uploads it in parts.
 
-use blixard_core::command::{Command, Entry, ManifestOrigin, ManifestReply, NewNode, Reply};
-use blixard_core::format;
-use blixard_core::manifest::Manifest;
 use blixard_core::state::{State, Table};
-use blixard_core::types::{Hash, Level, NodeId};
+use blixard_model::command::{Command, Entry, ManifestOrigin, ManifestReply, NewNode, Reply};
+use blixard_model::format;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Hash, Level, NodeId};
 use blixard_testkit::samples::{MANIFEST, TERM, entry, joiner, samples};
 
 use super::assert_golden_encoding;

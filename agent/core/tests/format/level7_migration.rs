@@ -1,11 +1,11 @@
 //! Golden encoding of level 7: live migrations.
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::format::level_of_entry;
-use blixard_core::manifest::{LiveMode, Manifest};
-use blixard_core::migration::{Mobility, Outcome, Phase};
 use blixard_core::state::State;
-use blixard_core::types::Level;
+use blixard_model::command::{Command, Entry};
+use blixard_model::format::level_of_entry;
+use blixard_model::manifest::{LiveMode, Manifest};
+use blixard_model::migration::{Mobility, Outcome, Phase};
+use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, TERM, entry, migration_samples};
 
 use super::assert_golden_encoding;

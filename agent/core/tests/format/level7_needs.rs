@@ -1,9 +1,9 @@
 //! Golden encoding of level 7: the store share, the links that macvtaps require, and shared storage.
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::format::{level_of, level_of_entry};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::Level;
+use blixard_model::command::{Command, Entry};
+use blixard_model::format::{level_of, level_of_entry};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::assert_golden_encoding;

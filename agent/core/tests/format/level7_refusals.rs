@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use blixard_core::command::Reply;
-use blixard_core::format;
-use blixard_core::manifest::Violation;
-use blixard_core::refusal::{CopyRefusal, InstanceList, MigrationRefusal, NodeRef, Refusal};
-use blixard_core::types::{Availability, ClusterId, Exit, Generation, Level, NodeEpoch, NodeId, TaskId, Term, TokenId};
+use blixard_model::command::Reply;
+use blixard_model::format;
+use blixard_model::manifest::Violation;
+use blixard_model::refusal::{CopyRefusal, InstanceList, MigrationRefusal, NodeRef, Refusal};
+use blixard_model::types::{
+    Availability, ClusterId, Exit, Generation, Level, NodeEpoch, NodeId, TaskId, Term, TokenId,
+};
 
 use super::{bytes, golden_fields, hex};
 

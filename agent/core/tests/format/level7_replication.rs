@@ -1,9 +1,9 @@
 //! Golden encoding of level 7: standbys, and the commands that copy volumes.
 
-use blixard_core::command::Command;
-use blixard_core::format::level_of_entry;
-use blixard_core::manifest::{Manifest, VolumePolicy};
-use blixard_core::types::Level;
+use blixard_model::command::Command;
+use blixard_model::format::level_of_entry;
+use blixard_model::manifest::{Manifest, VolumePolicy};
+use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, entry, replication_samples};
 
 use super::assert_golden_encoding;

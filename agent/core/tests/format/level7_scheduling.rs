@@ -1,8 +1,8 @@
 //! Golden encoding of level 7: placement rules and scheduling policies.
 
-use blixard_core::format::level_of;
-use blixard_core::manifest::Manifest;
-use blixard_core::types::Level;
+use blixard_model::format::level_of;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, scheduling_samples};
 
 use super::assert_golden_encoding;

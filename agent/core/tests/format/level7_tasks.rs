@@ -1,7 +1,7 @@
 //! Golden encoding of level 7: the calendar of a schedule, and tasks that are stopping.
 
-use blixard_core::command::{Command, Entry, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
-use blixard_core::types::{Hash, Level, NodeId, Resources, TaskId, Timestamp};
+use blixard_model::command::{Command, Entry, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
+use blixard_model::types::{Hash, Level, NodeId, Resources, TaskId, Timestamp};
 use blixard_testkit::samples::{entry, samples};
 
 use super::assert_golden_encoding;

@@ -3,18 +3,18 @@
 
 use std::fmt::Debug;
 
-use blixard_core::command::RelocationReason;
-use blixard_core::format;
-use blixard_core::manifest::firewalls::{Direction, FirewallViolation};
-use blixard_core::manifest::services::ServiceViolation;
-use blixard_core::manifest::{
+use blixard_core::state::{AbortReason, Admission, CopyEvent, MigrationEvent};
+use blixard_model::command::RelocationReason;
+use blixard_model::format;
+use blixard_model::manifest::firewalls::{Direction, FirewallViolation};
+use blixard_model::manifest::services::ServiceViolation;
+use blixard_model::manifest::{
     AdoptionPolicy, Difference, LiveMode, RuleViolation, SchedulingPolicy, UpdatePolicy, Violation, VmDifference,
 };
-use blixard_core::migration::{BlockedReason, Blocker, Failure, Mobility, Outcome, Phase};
-use blixard_core::refusal::{CopyRefusal, MigrationRefusal, NodeRef};
-use blixard_core::replication::{CopyMode, CopyState, Fate, Handover};
-use blixard_core::state::{AbortReason, Admission, CopyEvent, MigrationEvent};
-use blixard_core::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority, Timestamp};
+use blixard_model::migration::{BlockedReason, Blocker, Failure, Mobility, Outcome, Phase};
+use blixard_model::refusal::{CopyRefusal, MigrationRefusal, NodeRef};
+use blixard_model::replication::{CopyMode, CopyState, Fate, Handover};
+use blixard_model::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -246,7 +246,7 @@ fn scheduling_lines() -> Vec<String> {
         lines("relocation-reason", &[Rule, Spread, Preference, Load, Balance]),
         lines(
             "admission",
-            &[Admission::New, Admission::Deferred(blixard_core::types::NodeId(2)), Admission::Displaced],
+            &[Admission::New, Admission::Deferred(blixard_model::types::NodeId(2)), Admission::Displaced],
         ),
     ]
     .concat()

@@ -1,8 +1,8 @@
 //! Golden encoding of level 7: the sizes of volume directories.
 
-use blixard_core::command::{Command, VolumeDirectory};
-use blixard_core::format::level_of_entry;
-use blixard_core::types::{Level, NodeId};
+use blixard_model::command::{Command, VolumeDirectory};
+use blixard_model::format::level_of_entry;
+use blixard_model::types::{Level, NodeId};
 use blixard_testkit::samples::{entry, samples};
 
 use super::assert_golden_encoding;

@@ -2,13 +2,13 @@
 //! inventories, the nodes of instances in transit, suspensions, shutdowns, shared directories, disk
 //! limits and limited users.
 
-use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest, ShutdownStep, User};
-use blixard_core::fence::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
-use blixard_core::format::level_of_entry;
-use blixard_core::manifest::{DiskLimits, Manifest, VmSpec};
-use blixard_core::replication::CopyState;
 use blixard_core::state::State;
-use blixard_core::types::{
+use blixard_model::command::{Command, Entry, RunnerInventory, RunnersDigest, ShutdownStep, User};
+use blixard_model::fence::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
+use blixard_model::format::level_of_entry;
+use blixard_model::manifest::{DiskLimits, Manifest, VmSpec};
+use blixard_model::replication::CopyState;
+use blixard_model::types::{
     BootTime, Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeEpoch, NodeId, Timestamp, UserRole,
 };
 use blixard_testkit::samples::{MANIFEST, TERM, continuity_samples, entry, offer, samples};

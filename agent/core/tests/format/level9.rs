@@ -2,15 +2,15 @@
 
 use std::net::Ipv4Addr;
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::firewall::FirewallReport;
-use blixard_core::format::{level_of_entry, level_of_row};
-use blixard_core::manifest::Manifest;
-use blixard_core::network::{Endpoint, PathFault, Tunnel};
-use blixard_core::service::floating::Decision;
-use blixard_core::service::{Departure, ServiceReport};
 use blixard_core::state::State;
-use blixard_core::types::{Attempt, Failover, Generation, Hash, Level, NodeId, TunnelKey};
+use blixard_model::command::{Command, Entry};
+use blixard_model::firewall::FirewallReport;
+use blixard_model::format::{level_of_entry, level_of_row};
+use blixard_model::manifest::Manifest;
+use blixard_model::network::{Endpoint, PathFault, Tunnel};
+use blixard_model::service::floating::Decision;
+use blixard_model::service::{Departure, ServiceReport};
+use blixard_model::types::{Attempt, Failover, Generation, Hash, Level, NodeId, TunnelKey};
 use blixard_testkit::samples::{MANIFEST, TERM, entry, offer, samples};
 
 use super::assert_golden_encoding;

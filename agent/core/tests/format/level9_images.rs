@@ -1,9 +1,9 @@
 //! Golden encoding of level 9: the equivalent runners of disk images.
 
-use blixard_core::command::{Command, ImageDigest, RunnerInventory};
-use blixard_core::migration::Decision;
 use blixard_core::state::State;
-use blixard_core::types::{Generation, InstanceId, Level, NodeId};
+use blixard_model::command::{Command, ImageDigest, RunnerInventory};
+use blixard_model::migration::Decision;
+use blixard_model::types::{Generation, InstanceId, Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, migration_samples};
 
 use super::assert_golden_encoding;

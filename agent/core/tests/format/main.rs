@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::{Command, Entry};
 use blixard_core::state::{RowChange, State, Table};
-use blixard_core::types::Level;
+use blixard_model::command::{Command, Entry};
+use blixard_model::types::Level;
 use blixard_testkit::samples::{TERM, samples};
 
 mod level10;
@@ -113,7 +113,7 @@ fn golden_file_covers_every_level_1_command() {
 }
 
 fn variant_index(entry: &Entry) -> u8 {
-    let bare = Entry { at: blixard_core::types::Timestamp(0), decided_in: None, request: None, ..entry.clone() };
+    let bare = Entry { at: blixard_model::types::Timestamp(0), decided_in: None, request: None, ..entry.clone() };
     bare.encode()[4]
 }
 

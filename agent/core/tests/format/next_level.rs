@@ -1,9 +1,9 @@
 //! Tests the feature level after the newest one, before any release has it.
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::format::level_of_entry;
 use blixard_core::state::{State, Table};
-use blixard_core::types::{Level, NodeId};
+use blixard_model::command::{Command, Entry};
+use blixard_model::format::level_of_entry;
+use blixard_model::types::{Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, samples};
 
 #[test]

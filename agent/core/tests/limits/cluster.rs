@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::command::{Command, InstancePhase, NodeInfo, VmReport};
-use blixard_core::limits::BACKGROUND_APPLY_BYTES;
-use blixard_core::manifest::VmSpec;
 use blixard_core::schedule::{Pass, SLICE_BUDGET};
 use blixard_core::state::State;
-use blixard_core::types::{Failover, Hash, Hypervisor, Labels, NodeId, NodeRole, Resources, Term, Timestamp};
+use blixard_model::command::{Command, InstancePhase, NodeInfo, VmReport};
+use blixard_model::limits::BACKGROUND_APPLY_BYTES;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Failover, Hash, Hypervisor, Labels, NodeId, NodeRole, Resources, Term, Timestamp};
 use blixard_testkit::fixture::{self, ANONYMOUS_KEY, store_path};
 
 use crate::allocations::measure;

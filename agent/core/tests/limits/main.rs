@@ -5,7 +5,7 @@ mod cluster;
 mod raft_loop;
 mod refusals;
 
-use blixard_core::limits::{ALL, Limit};
+use blixard_model::limits::{ALL, Limit};
 
 /// Formats a limit as docs/reference/limits.md does.
 fn documented(Limit { max, unit, .. }: Limit) -> String {

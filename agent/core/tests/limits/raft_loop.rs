@@ -1,11 +1,11 @@
 //! No manifest within the limits makes one step of a server's event loop expensive.
 
-use blixard_core::command::{Command, ManifestOrigin, NodeInfo};
-use blixard_core::format;
-use blixard_core::limits::{self, Limit};
-use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::predict::plan::plan;
-use blixard_core::types::{Availability, Hash, Level, Need, NodeId, VmName};
+use blixard_model::command::{Command, ManifestOrigin, NodeInfo};
+use blixard_model::format;
+use blixard_model::limits::{self, Limit};
+use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::types::{Availability, Hash, Level, Need, NodeId, VmName};
 use blixard_testkit::random::Random;
 use blixard_testkit::samples::offer;
 use blixard_testkit::sim::seeds::run_seeds;

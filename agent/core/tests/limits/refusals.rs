@@ -1,11 +1,11 @@
 //! Input above a limit is refused before the log, and data that is already stored keeps working.
 
-use blixard_core::command::{Command, Entry, TaskOptions, TaskSpec};
-use blixard_core::limits::{check_command, check_proposal};
-use blixard_core::manifest::{Manifest, VmSpec};
-use blixard_core::migration::{Failure, Report};
-use blixard_core::replication::CopyReport;
-use blixard_core::types::{Attempt, NodeId, Resources, VmName};
+use blixard_model::command::{Command, Entry, TaskOptions, TaskSpec};
+use blixard_model::limits::{check_command, check_proposal};
+use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::migration::{Failure, Report};
+use blixard_model::replication::CopyReport;
+use blixard_model::types::{Attempt, NodeId, Resources, VmName};
 use blixard_testkit::samples::{entry, migration_samples, offer, replication_samples, samples};
 use serde_json::{Value, json};
 

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use blixard_core::command::Command;
-use blixard_core::manifest::UpdatePolicy;
-use blixard_core::types::{Availability, RestartPolicy};
+use blixard_model::command::Command;
+use blixard_model::manifest::UpdatePolicy;
+use blixard_model::types::{Availability, RestartPolicy};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::Tracing;
 

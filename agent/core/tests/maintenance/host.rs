@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::{Command, NodeInfo, RunnerInventory};
-use blixard_core::reconcile::{self, KnownAttempts, UnitAction, UnitChange};
+use blixard_core::reconcile::{self, KnownAttempts, UnitAction};
 use blixard_core::state::State;
-use blixard_core::types::{
+use blixard_model::command::{Command, NodeInfo, RunnerInventory};
+use blixard_model::types::{
     Exit, Failover, Hash, Hypervisor, InstanceId, Need, NodeId, Nonce, Resources, RestartPolicy, StorePath,
 };
-use blixard_core::unit::{ExitRecord, Observed, ObservedVm, UnitPhase, Unready, VmUnit};
+use blixard_model::unit::{ExitRecord, Observed, ObservedVm, UnitChange, UnitPhase, Unready, VmUnit};
 use blixard_testkit::fixture;
 
 use super::releases::{Behaviour, CPUS};
@@ -34,7 +34,7 @@ pub enum Stage {
 }
 
 #[derive(Clone, Debug)]
-pub struct Guest {
+pub struct RunningGuest {
     pub unit: VmUnit,
     pub stage: Stage,
     /// When the stage ends by itself.
@@ -45,7 +45,7 @@ pub struct Guest {
     last_exit: Option<ExitRecord>,
 }
 
-impl Guest {
+impl RunningGuest {
     fn new(unit: VmUnit, now: u64) -> Self {
         let mut guest = Self { unit, stage: Stage::Booting, until: None, up_since: None, restarts: 0, last_exit: None };
         guest.boot(now);
@@ -108,7 +108,7 @@ pub struct Host {
     pub down_until: Option<u64>,
     /// When the agent starts again, if it is restarting.
     pub agent_down_until: Option<u64>,
-    pub guests: BTreeMap<InstanceId, Guest>,
+    pub guests: BTreeMap<InstanceId, RunningGuest>,
     /// Whether the agent has something to look at.
     pub is_dirty: bool,
     /// Whether one of the agent's commands is in the log and not yet applied.
@@ -273,7 +273,7 @@ impl Host {
             UnitChange::StartVm(unit, ..)
                 if self.guests.get(&unit.instance).is_none_or(|guest| guest.stage == Stage::Exited) =>
             {
-                self.guests.insert(unit.instance.clone(), Guest::new(unit, now));
+                self.guests.insert(unit.instance.clone(), RunningGuest::new(unit, now));
                 self.is_dirty = true;
             }
             UnitChange::UpdateVm(unit, _) => {

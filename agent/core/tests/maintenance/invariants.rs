@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::{Command, InstancePhase, RolloutStep, VmReport};
 use blixard_core::state::{Placement, RolloutPhase, State};
-use blixard_core::types::{Availability, InstanceId, NodeId, StorePath, VmName};
+use blixard_model::command::{Command, InstancePhase, RolloutStep, VmReport};
+use blixard_model::types::{Availability, InstanceId, NodeId, StorePath, VmName};
 
 use super::host::{Host, Stage};
 use super::releases::{CPUS, Declaration, NAMES, PROBATION_SECONDS};
@@ -97,7 +97,7 @@ pub struct Checker {
     probations: BTreeMap<InstanceId, (u64, u32)>,
     /// The replicas that have crashed on probation.
     crashed: BTreeSet<InstanceId>,
-    boots: BTreeMap<NodeId, blixard_core::types::Hash>,
+    boots: BTreeMap<NodeId, blixard_model::types::Hash>,
     is_rebooting: bool,
     /// Makes the checker attribute retries of a release to the cluster. Set by a mutation.
     pub ignores_retries: bool,

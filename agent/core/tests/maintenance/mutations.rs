@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use blixard_core::command::{Command, Entry, RolloutStep, SchedulingDecision};
 use blixard_core::state::{RolloutPhase, StartBlocker, State};
-use blixard_core::types::{Generation, InstanceId};
+use blixard_model::command::{Command, Entry, RolloutStep, SchedulingDecision};
+use blixard_model::types::{Generation, InstanceId};
 use blixard_testkit::sim::seeds::assert_violates;
 
 use super::history::{simulate, simulate_with_rules};

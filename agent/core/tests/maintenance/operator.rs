@@ -1,9 +1,9 @@
 //! The operations and faults of a history.
 
-use blixard_core::command::{Command, Downtime, ManifestOrigin};
-use blixard_core::manifest::Manifest;
 use blixard_core::predict::forecast::{Drain, DrainKind, DrainPlan, drain_plan};
-use blixard_core::types::{Availability, InstanceId, NodeId, RestartPolicy};
+use blixard_model::command::{Command, Downtime, ManifestOrigin};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Availability, InstanceId, NodeId, RestartPolicy};
 use blixard_testkit::random::Random;
 
 use super::host::Stage;

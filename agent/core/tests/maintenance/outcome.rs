@@ -1,10 +1,10 @@
 //! The invariants that hold once faults have stopped and the cluster has come to rest.
 
-use blixard_core::command::InstancePhase;
 use blixard_core::schedule::maintenance::reboots::{self, RebootWait};
 use blixard_core::schedule::{Capacity, DrainWait, DrainWaits, RolloutWait, Shortfall, rollout_wait};
 use blixard_core::state::{RolloutPhase, State};
-use blixard_core::types::InstanceId;
+use blixard_model::command::InstancePhase;
+use blixard_model::types::InstanceId;
 
 use super::invariants::{Invariant, free_cpus, placement};
 use super::releases::NAMES;

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::Command;
 use blixard_core::predict::forecast::{DrainPlan, Forecast};
 use blixard_core::schedule::Capacity;
 use blixard_core::schedule::maintenance::admission::check_request;
 use blixard_core::state::State;
-use blixard_core::types::{Availability, InstanceId, NodeId, StorePath};
+use blixard_model::command::Command;
+use blixard_model::types::{Availability, InstanceId, NodeId, StorePath};
 use blixard_testkit::random::Random;
 
 use super::host::Gaps;
@@ -39,7 +39,7 @@ impl World {
         self.hosts.iter_mut().for_each(|host| host.gaps = Some(Gaps::default()));
         for (declared, need) in self.declared.iter_mut().zip(NEEDS) {
             declared.need = random.percent(60).then_some(need);
-            declared.policy = blixard_core::manifest::UpdatePolicy::Rolling;
+            declared.policy = blixard_model::manifest::UpdatePolicy::Rolling;
         }
         if random.percent(50) {
             self.change_rules(random);

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use blixard_core::manifest::{UpdatePolicy, VmSpec};
-use blixard_core::types::{Failover, Hypervisor, Priority, RestartPolicy, StorePath, VmName};
+use blixard_model::manifest::{UpdatePolicy, VmSpec};
+use blixard_model::types::{Failover, Hypervisor, Priority, RestartPolicy, StorePath, VmName};
 use blixard_testkit::random::Random;
 
 use super::rules::Rule;

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::{Command, InstancePhase, SchedulingDecision};
-use blixard_core::manifest::{PlacementRules, SchedulingPolicy, Strategy};
 use blixard_core::schedule::LossEstimator;
 use blixard_core::state::{Admission, State};
-use blixard_core::types::{Availability, InstanceId, NodeId};
+use blixard_model::command::{Command, InstancePhase, SchedulingDecision};
+use blixard_model::manifest::{PlacementRules, SchedulingPolicy, Strategy};
+use blixard_model::types::{Availability, InstanceId, NodeId};
 use blixard_testkit::random::Random;
 use serde_json::json;
 

@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::manifest::SchedulingPolicy;
 use blixard_core::predict::forecast::Forecast;
 use blixard_core::schedule::maintenance::admission::{InFlight, check_request};
 use blixard_core::schedule::maintenance::reboots;
 use blixard_core::schedule::{self, Clock, ClockMonitor, Pass};
 use blixard_core::state::State;
-use blixard_core::types::{NodeId, Term, Timestamp};
+use blixard_model::command::{Command, Entry};
+use blixard_model::manifest::SchedulingPolicy;
+use blixard_model::types::{NodeId, Term, Timestamp};
 use blixard_testkit::fixture::{self, SEALED_KEY};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::History;

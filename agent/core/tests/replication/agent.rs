@@ -2,13 +2,13 @@
 
 use std::rc::Rc;
 
-use blixard_core::command::{Command, NodeInfo, VolumeDirectory};
-use blixard_core::migration::Mobility;
-use blixard_core::reconcile::{self, KnownAttempts, UnitChange, replication_orders};
-use blixard_core::replication::CopyReport;
-use blixard_core::state::{Absence, State, Volumes};
-use blixard_core::types::{ClusterEpoch, Failover, Hypervisor, Level, Nonce, Resources};
-use blixard_core::unit::{Observed, ObservedVm, UnitPhase};
+use blixard_core::reconcile::{self, KnownAttempts, replication_orders};
+use blixard_core::state::{Absence, State};
+use blixard_model::command::{Command, NodeInfo, VolumeDirectory};
+use blixard_model::migration::Mobility;
+use blixard_model::replication::CopyReport;
+use blixard_model::types::{ClusterEpoch, Failover, Hypervisor, Level, Nonce, Resources};
+use blixard_model::unit::{Observed, ObservedVm, UnitChange, UnitPhase, Volumes};
 use blixard_testkit::fixture;
 
 use super::guest::{Process, Stage};

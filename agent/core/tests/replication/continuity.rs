@@ -2,10 +2,10 @@
 
 use std::num::NonZeroU16;
 
-use blixard_core::command::Command;
-use blixard_core::manifest::{VmSpec, VolumePolicy};
 use blixard_core::predict::forecast::DrainedVolumes;
-use blixard_core::types::{Failover, NodeId};
+use blixard_model::command::Command;
+use blixard_model::manifest::{VmSpec, VolumePolicy};
+use blixard_model::types::{Failover, NodeId};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::{Tracing, assert_coverage, check};
 

@@ -3,10 +3,10 @@
 //! The other histories require that nothing is lost. Here data is lost by faults, so the guarantees are that no step of
 //! Blixard loses any more of it, and that no guest continues from other data in silence.
 
-use blixard_core::command::Command;
-use blixard_core::replication::{CopyState, Fate, Guard};
 use blixard_core::state::Instance;
-use blixard_core::types::Failover;
+use blixard_model::command::Command;
+use blixard_model::replication::{CopyState, Fate, Guard};
+use blixard_model::types::Failover;
 use blixard_testkit::sim::seeds::Tracing;
 
 use super::disk::BLOCKS;
@@ -109,7 +109,7 @@ impl World {
             self.fork(primary);
             self.hosts[primary].directory.iter_mut().for_each(|directory| directory.is_disputed = true);
         }
-        self.end_claims(primary, |_| true);
+        self.end_guarantees(primary, |_| true);
     }
 
     /// Marks the volumes on `host` as a version that must not overwrite an earlier copy, and reports the conflict.

@@ -1,7 +1,7 @@
 //! Files behind a page cache, and what a guest may expect to find in them.
 
-use blixard_core::replication::{Content, CopyRecord};
-use blixard_core::types::Generation;
+use blixard_model::replication::{Content, CopyRecord};
+use blixard_model::types::Generation;
 use blixard_testkit::random::Random;
 
 pub const BLOCKS: usize = 3;

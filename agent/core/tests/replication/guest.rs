@@ -1,8 +1,8 @@
 //! The processes that change an instance's volumes: the launcher, the hypervisor with its guest, and a restore job.
 
-use blixard_core::replication::{Fate, Guard, Order};
-use blixard_core::state::Volumes;
-use blixard_core::types::{Hypervisor, NodeId, StorePath};
+use blixard_model::replication::{Fate, Guard, Order};
+use blixard_model::types::{Hypervisor, NodeId, StorePath};
+use blixard_model::unit::Volumes;
 
 use super::disk::{BLOCKS, Directory, Expected, Image};
 use super::host::Part;
@@ -38,14 +38,14 @@ pub enum Stage {
     Waiting {
         has_begun: bool,
     },
-    Running(Guest),
+    Running(WritingGuest),
     Restoring {
         may_diverge: bool,
     },
 }
 
 #[derive(Clone, Debug)]
-pub struct Guest {
+pub struct WritingGuest {
     pub memory: Memory,
     pub booted: StorePath,
     pub state: RunState,
@@ -89,7 +89,7 @@ impl Process {
         !matches!(self.stage, Stage::Restoring { .. })
     }
 
-    pub fn guest(&mut self) -> Option<&mut Guest> {
+    pub fn guest(&mut self) -> Option<&mut WritingGuest> {
         if let Stage::Running(guest) = &mut self.stage { Some(guest) } else { None }
     }
 }
@@ -126,7 +126,7 @@ impl World {
             }
             Stage::Launching { .. } => self.start_guest(host, volumes),
             Stage::Restoring { .. } => self.restore(host),
-            Stage::Running(Guest { state: RunState::Running, .. }) => {
+            Stage::Running(WritingGuest { state: RunState::Running, .. }) => {
                 self.execute(host);
                 let is_stopping = self.stops_gracefully && self.state.running_placement(&DB).is_none();
                 if self.random.percent(50) && !is_stopping {
@@ -135,11 +135,11 @@ impl World {
                     self.acknowledge_write(host);
                 }
             }
-            Stage::Running(Guest { state: RunState::Draining, .. }) if self.is_sending(host) => {
+            Stage::Running(WritingGuest { state: RunState::Draining, .. }) if self.is_sending(host) => {
                 self.acknowledge_write(host);
             }
             // The hypervisor resumes the guest by itself when the stream fails.
-            Stage::Running(Guest { state: RunState::Draining, .. }) => self.resume_guest(host),
+            Stage::Running(WritingGuest { state: RunState::Draining, .. }) => self.resume_guest(host),
             Stage::Held { .. } | Stage::Waiting { .. } | Stage::Running(_) => {}
         }
     }
@@ -176,9 +176,9 @@ impl World {
         let primaries = &self.hosts[host].relay.primaries;
         if !is_mirrored && !is_hasty && !primaries.is_empty() {
             let is_shortened = self.hosts[host].directory.is_some_and(|directory| directory.is_shortened);
-            let trusts_claim = self.mutation == Mutation::ResumesAfterCrash;
-            self.end_claims(host, |primary| {
-                is_shortened || !(matches!(primary.guard, Guard::Held(_)) && (primary.is_equal || trusts_claim))
+            let trusts_guarantee = self.mutation == Mutation::ResumesAfterCrash;
+            self.end_guarantees(host, |primary| {
+                is_shortened || !(matches!(primary.guard, Guard::Held(_)) && (primary.is_equal || trusts_guarantee))
             });
             self.set_stage(host, Stage::Held { is_mirrored: true });
         } else if primaries.iter().all(|primary| primary.guard.may_resume(is_mirrored || is_hasty)) {
@@ -188,7 +188,7 @@ impl World {
         }
     }
 
-    /// Asks the relay to end its claim. Returns whether the volumes may change without their copy.
+    /// Asks the relay to end its guarantee. Returns whether the volumes may change without their copy.
     pub fn diverge(&mut self, host: usize) -> bool {
         if !matches!(self.hosts[host].run.order, Some(Order::Primary(_))) {
             return true;
@@ -227,7 +227,10 @@ impl World {
         let booted = self.hosts[host].run.units[&DB].runner.clone();
         let state = RunState::Running;
         let writes = Vec::new();
-        self.set_stage(host, Stage::Running(Guest { memory, booted, state, expected, writes, is_mirrored: false }));
+        self.set_stage(
+            host,
+            Stage::Running(WritingGuest { memory, booted, state, expected, writes, is_mirrored: false }),
+        );
         self.hosts[host].is_dirty = true;
     }
 

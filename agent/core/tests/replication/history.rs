@@ -2,12 +2,12 @@
 
 use std::num::NonZeroU16;
 
-use blixard_core::command::Command;
-use blixard_core::manifest::{VmSpec, VolumePolicy};
 use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_core::reconcile::replication_orders;
-use blixard_core::replication::{CopyState, Fate, Guard};
-use blixard_core::types::{Failover, Hypervisor, NodeId};
+use blixard_model::command::Command;
+use blixard_model::manifest::{VmSpec, VolumePolicy};
+use blixard_model::replication::{CopyState, Fate, Guard};
+use blixard_model::types::{Failover, Hypervisor, NodeId};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::Tracing;
 
@@ -56,8 +56,8 @@ pub fn simulate(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     world
 }
 
-/// Kills hypervisors during resyncs, and relays while they prepare a claim. Random faults rarely hit that moment.
-pub fn simulate_claims(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
+/// Kills hypervisors during resyncs, and relays while they prepare a guarantee. Random faults rarely hit that moment.
+pub fn simulate_guarantees(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     let mut world = healthy_world(seed, mutation, tracing);
     world.slowness = 25;
     for _ in 0..DISTURBANCES {

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use blixard_core::migration;
-use blixard_core::replication::{CopyReport, Guard, Order};
 use blixard_core::state::{Assignment, State};
-use blixard_core::types::{Attempt, Failover, Generation, Hash, InstanceId, NodeId};
-use blixard_core::unit::VmUnit;
+use blixard_model::migration;
+use blixard_model::replication::{CopyReport, Guard, Order};
+use blixard_model::types::{Attempt, Failover, Generation, Hash, InstanceId, NodeId};
+use blixard_model::unit::VmUnit;
 use blixard_testkit::random::Random;
 
 use super::disk::{Blocks, Directory, Image, Proof, StandbyCopy};
-use super::guest::{Guest, Process, RunState, Stage};
+use super::guest::{Process, RunState, Stage, WritingGuest};
 use super::migration::{Hold, Migrator};
 use super::primary::Primary;
 use super::standby::Session;
@@ -157,11 +157,11 @@ impl Host {
     }
 
     /// Returns the guest in this host's hypervisor, even if it is paused.
-    pub fn guest(&self) -> Option<&Guest> {
+    pub fn guest(&self) -> Option<&WritingGuest> {
         if let Stage::Running(guest) = &self.process.as_ref()?.stage { Some(guest) } else { None }
     }
 
-    pub fn guest_mut(&mut self) -> Option<&mut Guest> {
+    pub fn guest_mut(&mut self) -> Option<&mut WritingGuest> {
         self.process.as_mut()?.guest()
     }
 
@@ -171,7 +171,7 @@ impl Host {
     }
 
     /// Returns the hypervisor's guest and its disk.
-    pub fn guest_and_image(&mut self) -> Option<(&mut Guest, &mut Image)> {
+    pub fn guest_and_image(&mut self) -> Option<(&mut WritingGuest, &mut Image)> {
         let image = if self.uses_copy() { &mut self.copy.as_mut()?.image } else { &mut self.directory.as_mut()?.image };
         Some((self.process.as_mut()?.guest()?, image))
     }

@@ -1,9 +1,9 @@
 //! The guarantees, checked against the real contents of the disks.
 
-use blixard_core::command::Command;
-use blixard_core::replication::{Content, CopyMode, CopyReport, CopyState, Handover, Standby};
 use blixard_core::state::Instance;
-use blixard_core::types::{Attempt, Generation, NodeId};
+use blixard_model::command::Command;
+use blixard_model::replication::{Content, CopyMode, CopyReport, CopyState, Handover, Standby};
+use blixard_model::types::{Attempt, Generation, NodeId};
 
 use super::damage::survival::Survival;
 use super::disk::{Blocks, Expected};

@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
 
-use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::reconcile::migration_orders;
 use blixard_core::state::State;
-use blixard_core::types::{Attempt, NodeId, StorePath};
-use blixard_core::unit::Incoming;
+use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::types::{Attempt, NodeId, StorePath};
+use blixard_model::unit::Incoming;
 
-use super::guest::{Guest, RunState};
+use super::guest::{RunState, WritingGuest};
 use super::host::Part;
 use super::world::{DB, World, index_of};
 
@@ -66,7 +66,7 @@ struct Stream {
 
 enum Message {
     /// The last part of the hypervisor's stream.
-    Guest(Guest),
+    Guest(WritingGuest),
     /// The source's confirmation that the guest is on hold.
     End,
 }

@@ -1,11 +1,11 @@
 //! Mutations: bugs injected into single components, each of which the simulation must detect.
 
-use blixard_core::command::Command;
-use blixard_core::replication::{CopyReport, CopyState, Fate, Guard, Order};
 use blixard_core::state::State;
+use blixard_model::command::Command;
+use blixard_model::replication::{CopyReport, CopyState, Fate, Guard, Order};
 use blixard_testkit::sim::seeds::{assert_violates, check};
 
-use super::history::{simulate, simulate_claims};
+use super::history::{simulate, simulate_guarantees};
 use super::invariants::Invariant;
 use super::world::DB;
 
@@ -19,13 +19,13 @@ pub enum Mutation {
     None,
     /// The primary acknowledges writes alone whenever it has no connection.
     IgnoresGuard,
-    /// The primary diverges as soon as it has requested the end of its claim.
+    /// The primary diverges as soon as it has requested the end of its guarantee.
     DivergesWhenBroken,
-    /// A host that has booted assumes that it has made no claim.
-    ForgetsClaimAtBoot,
-    /// A relay that was killed while it prepared a claim holds that claim.
-    TrustsPreparedClaim,
-    /// The primary holds a claim although another process has started.
+    /// A host that has booted assumes that it has made no guarantee.
+    ForgetsGuaranteeAtBoot,
+    /// A relay that was killed while it prepared a guarantee holds that guarantee.
+    TrustsPreparedGuarantee,
+    /// The primary holds a guarantee although another process has started.
     SkipsProcessCheck,
     /// The launcher does not ask the relay.
     SkipsStartGate,
@@ -59,17 +59,17 @@ pub enum Mutation {
     StaysOnFailedDisk,
     /// The relay resumes a guest that has started paused before it has attached the mirror.
     ResumesBeforeMirror,
-    /// The relay keeps its claim for a start after a hypervisor has exited with writes in flight.
+    /// The relay keeps its guarantee for a start after a hypervisor has exited with writes in flight.
     ResumesAfterCrash,
     /// A former primary continues as a copy in sync, although its hypervisor has exited with writes in flight.
     VouchesAfterCrash,
-    /// The primary takes an attempt that continues its claim for the end of that claim.
-    DropsClaimWhenContinued,
+    /// The primary takes an attempt that continues its guarantee for the end of that guarantee.
+    DropsGuaranteeWhenContinued,
     /// During a replacement, writes wait only for the new standby.
     NeglectsPreviousStandby,
-    /// The primary continues its claim with a copy at an earlier position, as in version 0.4.0.
+    /// The primary continues its guarantee with a copy at an earlier position, as in version 0.4.0.
     IgnoresPosition,
-    /// The primary continues its claim with a copy that may lack the unsynced writes, as in version 0.4.0.
+    /// The primary continues its guarantee with a copy that may lack the unsynced writes, as in version 0.4.0.
     TrustsUnclosedCopy,
     /// A relay that has restarted assumes that the standby had synced all writes.
     ForgetsUnsyncedWrites,
@@ -82,8 +82,8 @@ impl Mutation {
 
     pub fn change_stored_guard(self, stored: Option<Guard>) -> Option<Guard> {
         match (self, stored) {
-            (Self::ForgetsClaimAtBoot, None) => Some(Guard::Free),
-            (Self::TrustsPreparedClaim, Some(Guard::Prepared(attempt))) => Some(Guard::Held(attempt)),
+            (Self::ForgetsGuaranteeAtBoot, None) => Some(Guard::Free),
+            (Self::TrustsPreparedGuarantee, Some(Guard::Prepared(attempt))) => Some(Guard::Held(attempt)),
             _ => stored,
         }
     }
@@ -117,20 +117,20 @@ fn assert_detected(mutation: Mutation, invariant: Invariant) {
 }
 
 #[test]
-fn a_primary_that_writes_alone_during_its_claim_is_detected() {
-    for mutation in [Mutation::IgnoresGuard, Mutation::DivergesWhenBroken, Mutation::ForgetsClaimAtBoot] {
+fn a_primary_that_writes_alone_during_its_guarantee_is_detected() {
+    for mutation in [Mutation::IgnoresGuard, Mutation::DivergesWhenBroken, Mutation::ForgetsGuaranteeAtBoot] {
         assert_detected(mutation, Invariant::CopyIsCurrent);
     }
 }
 
 #[test]
-fn a_claim_that_misses_a_start_is_detected() {
+fn a_guarantee_that_misses_a_start_is_detected() {
     for mutation in [Mutation::SkipsProcessCheck, Mutation::SkipsStartGate] {
         assert_detected(mutation, Invariant::CopyIsCurrent);
     }
-    assert_violates(simulate_claims, SEEDS, Mutation::TrustsPreparedClaim, Invariant::CopyIsCurrent);
+    assert_violates(simulate_guarantees, SEEDS, Mutation::TrustsPreparedGuarantee, Invariant::CopyIsCurrent);
     for seed in 0..100 {
-        check(simulate_claims, seed);
+        check(simulate_guarantees, seed);
     }
 }
 
@@ -163,8 +163,8 @@ fn a_removal_before_the_installation_is_detected() {
 
 #[test]
 fn a_copy_that_stays_in_sync_without_reason_is_detected() {
-    use Mutation::{DropsClaimWhenContinued, ResumesAfterCrash, ResumesBeforeMirror, VouchesAfterCrash};
-    for mutation in [ResumesBeforeMirror, ResumesAfterCrash, VouchesAfterCrash, DropsClaimWhenContinued] {
+    use Mutation::{DropsGuaranteeWhenContinued, ResumesAfterCrash, ResumesBeforeMirror, VouchesAfterCrash};
+    for mutation in [ResumesBeforeMirror, ResumesAfterCrash, VouchesAfterCrash, DropsGuaranteeWhenContinued] {
         assert_detected(mutation, Invariant::CopyIsCurrent);
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use blixard_core::replication::Denial;
-use blixard_core::types::{Attempt, NodeId};
+use blixard_model::replication::Denial;
+use blixard_model::types::{Attempt, NodeId};
 
 use super::disk::Proof;
 

@@ -2,12 +2,13 @@
 
 use std::ops::Range;
 
-use blixard_core::command::{Command, Downtime};
-use blixard_core::manifest::VmSpec;
 use blixard_core::predict::forecast::{Drain, DrainedVolumes, Forecast, drain_plan};
-use blixard_core::replication::{Content, Guard};
-use blixard_core::state::{EpochOrigin, InitialNode, Instance, Volumes};
-use blixard_core::types::{Availability, Hypervisor, NodeId, VmName};
+use blixard_core::state::{EpochOrigin, InitialNode, Instance};
+use blixard_model::command::{Command, Downtime};
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::{Content, Guard};
+use blixard_model::types::{Availability, Hypervisor, NodeId, VmName};
+use blixard_model::unit::Volumes;
 
 use super::guest::{Process, Stage};
 use super::host::Part;
@@ -135,7 +136,7 @@ impl World {
         self.note(|| "connections break".to_owned());
         for _ in 0..6 {
             let primaries = self.hosts.iter_mut().flat_map(|host| &mut host.relay.primaries);
-            // A relay prepares and completes a claim without looking at its connection in between.
+            // A relay prepares and completes a guarantee without looking at its connection in between.
             for primary in primaries.filter(|primary| !matches!(primary.guard, Guard::Prepared(_))) {
                 primary.link = None;
             }

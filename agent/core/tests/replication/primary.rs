@@ -1,7 +1,7 @@
 //! The relay of a primary, around the real `Guard`.
 
-use blixard_core::replication::{CopyReport, CopyState, Denial, Guard, Order, PrimaryOrder};
-use blixard_core::types::{Attempt, NodeId};
+use blixard_model::replication::{CopyReport, CopyState, Denial, Guard, Order, PrimaryOrder};
+use blixard_model::types::{Attempt, NodeId};
 
 use super::disk::{BLOCKS, Proof};
 use super::guest::{Process, RunState};
@@ -121,7 +121,7 @@ impl World {
 
     fn new_primary(&self, order: &PrimaryOrder, mut guard: Guard) -> Primary {
         guard.observe(order);
-        if self.mutation == Mutation::DropsClaimWhenContinued && order.continues.is_some() {
+        if self.mutation == Mutation::DropsGuaranteeWhenContinued && order.continues.is_some() {
             guard = Guard::Free;
         }
         let PrimaryOrder { standby, attempt, .. } = *order;
@@ -176,12 +176,12 @@ impl World {
     /// Serves a launcher or a restore job. Returns whether it may continue.
     pub fn request_divergence(&mut self, host: usize) -> bool {
         self.read_primary_order(host);
-        self.end_claims(host, |_| true);
+        self.end_guarantees(host, |_| true);
         self.hosts[host].relay.primaries.iter().all(|primary| self.mutation.may_diverge(primary.guard))
     }
 
-    /// Requests the end of the claims for which `is_due`.
-    pub fn end_claims(&mut self, host: usize, is_due: impl Fn(&Primary) -> bool) {
+    /// Requests the end of the guarantees for which `is_due`.
+    pub fn end_guarantees(&mut self, host: usize, is_due: impl Fn(&Primary) -> bool) {
         for feed in self.feeds(host) {
             if !self.primary(feed).guard.may_diverge() && is_due(self.primary(feed)) {
                 self.give_up(feed);
@@ -276,7 +276,7 @@ impl World {
         }
         if !resumes {
             if own.directory.is_some_and(|directory| directory.is_shortened) {
-                self.end_claims(host, |_| true);
+                self.end_guarantees(host, |_| true);
             }
             self.fork_if_shortened(host);
         }
@@ -342,7 +342,7 @@ impl World {
         }
     }
 
-    /// Begins a resync, or continues a claim if the copy proves that it has the confirmed writes.
+    /// Begins a resync, or continues a guarantee if the copy proves that it has the confirmed writes.
     fn open_link(&mut self, feed: Feed, proof: Proof) {
         let mutation = self.mutation;
         let primary = self.primary(feed);

@@ -94,7 +94,7 @@ mod mutations {
     use crate::mutations::SEEDS;
 
     #[test]
-    fn a_claim_that_continues_with_an_earlier_copy_is_detected() {
+    fn a_guarantee_that_continues_with_an_earlier_copy_is_detected() {
         for mutation in [Mutation::IgnoresPosition, Mutation::TrustsUnclosedCopy, Mutation::ForgetsUnsyncedWrites] {
             assert_violates(simulate, SEEDS, mutation, Invariant::CopyIsCurrent);
         }

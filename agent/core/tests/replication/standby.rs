@@ -1,9 +1,9 @@
 //! The relay of a standby, around the real `CopyRecord`, and its installation and removal of volumes.
 
-use blixard_core::replication::{
+use blixard_model::replication::{
     Content, CopyMode, CopyReport, CopyState, Denial, Guard, Order, StandbyOrder, StandbyStep,
 };
-use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
+use blixard_model::types::{Attempt, Generation, NodeId, Timestamp};
 
 use super::disk::{BLOCKS, Directory, Proof, StandbyCopy};
 use super::host::Part;

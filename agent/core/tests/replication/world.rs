@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::sync::LazyLock;
 
-use blixard_core::command::Command;
-use blixard_core::manifest::VmSpec;
 use blixard_core::schedule::maintenance::admission::InFlight;
 use blixard_core::schedule::schedule;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId, Term, Timestamp};
+use blixard_model::command::Command;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, NodeId, Term, Timestamp};
 use blixard_testkit::fixture::{self, SEALED_KEY};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::History;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::driver::MembershipChange;
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 
 use super::scripts::{acknowledged, applied_everywhere, assert_golden_trace, other_than, three};
 use super::world::{FOUNDER, MILLISECOND, SECOND, World};

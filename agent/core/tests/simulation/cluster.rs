@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
-use blixard_core::driver::{MembershipChange, PeerDisk, Position, Status};
+use blixard_core::driver::{DriverStatus, MembershipChange, PeerDisk, Position};
 use blixard_core::lease::Liveness;
-use blixard_core::manifest::Manifest;
 use blixard_core::membership::{self, MembershipStep};
 use blixard_core::state::State;
-use blixard_core::types::{Hash, NodeId, NodeRole, RaftId, Resources, Term, Timestamp};
+use blixard_model::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Hash, NodeId, NodeRole, RaftId, Resources, Term, Timestamp};
 use blixard_testkit::fixture::{self, ANONYMOUS_KEY};
 
 use super::mutations::Mutation;
@@ -50,7 +50,7 @@ pub fn set_server_count(servers: usize) -> Command {
 
 /// Proposes a cluster command, and returns whether the server accepted it.
 pub fn propose(server: &mut Server, command: Command) -> bool {
-    let Status { term, last_index, .. } = server.status();
+    let DriverStatus { term, last_index, .. } = server.status();
     // The timestamp makes each proposal unique.
     let at = Timestamp(term << 32 | (last_index + 1));
     server.propose(&fixture::entry(command, Term(term), at).encode())

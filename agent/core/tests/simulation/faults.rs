@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::membership;
-use blixard_core::types::{NodeId, NodeRole, RaftId};
+use blixard_model::types::{NodeId, NodeRole, RaftId};
 
 use super::members;
 use super::mutations::Mutation;

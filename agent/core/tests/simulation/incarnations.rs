@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 
 use super::world::Time;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::driver::{Committed, Content, Membership, Message, Position, Role};
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, MessageType};
 

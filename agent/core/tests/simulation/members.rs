@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::Command;
-use blixard_core::driver::Status;
+use blixard_core::driver::DriverStatus;
 use blixard_core::membership;
 use blixard_core::state::Node;
-use blixard_core::types::{NodeId, NodeRole, RaftId};
+use blixard_model::command::Command;
+use blixard_model::types::{NodeId, NodeRole, RaftId};
 use blixard_testkit::fixture;
 use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, EntryType};
@@ -237,7 +237,7 @@ fn stabilise(world: &mut World) -> Option<RaftId> {
 /// Returns the leader that all servers follow, and its term.
 fn all_follow(world: &World) -> Option<(RaftId, u64)> {
     let leader = world.leader()?;
-    let Status { membership, term, peers, .. } = world.status(leader);
+    let DriverStatus { membership, term, peers, .. } = world.status(leader);
     let follows = |id: &RaftId| {
         let status = world.servers.get(id).filter(|server| server.is_up()).map(Server::status);
         let is_reachable = *id == leader || peers.iter().any(|peer| peer.id == *id && peer.recently_active);
@@ -276,7 +276,7 @@ pub fn replace_dead_nodes(world: &mut World, leader: RaftId) {
         world.propose_cluster_command(leader, Command::SetNodeAlive { node, alive: false });
         if world.propose_cluster_command(leader, Command::RemoveNode { node, dead: true, abandon_volumes: false }) {
             world.hosts += 1;
-            let replacement = blixard_core::command::NewNode { name, ..fixture::host(world.hosts, role) };
+            let replacement = blixard_model::command::NewNode { name, ..fixture::host(world.hosts, role) };
             world.propose_cluster_command(leader, Command::Admit(replacement));
         }
     }

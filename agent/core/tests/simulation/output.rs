@@ -1,7 +1,7 @@
 //! The output of a simulated server.
 
 use blixard_core::driver::{Committed, Message, Position, ProposalOutcome, SoftState};
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 
 use super::disk::State;
 use super::world::Time;

@@ -6,7 +6,7 @@ use blixard_core::driver::{
     Driver, Membership, MembershipChange, Message, Peer, ProposalOutcome, ProposeError, ReadError, Recovered,
     RefusedMessage, Role, Settings, Write,
 };
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 use raft::eraftpb::{Entry, HardState, MessageType};
 
 use super::disk::LogDisk;
@@ -169,7 +169,7 @@ fn only_the_leader_accepts_proposals_and_followers_name_it() {
     let follower = other_than(&world, &[leader]);
     assert_eq!(propose(&mut world, follower, vec![1]), Err(ProposeError::NotLeader { leader: Some(leader) }));
     assert_eq!(propose(&mut world, leader, vec![]), Err(ProposeError::Empty));
-    let long = vec![0; blixard_core::command::MAX_BYTES + 1];
+    let long = vec![0; blixard_model::command::MAX_BYTES + 1];
     assert!(matches!(propose(&mut world, leader, long), Err(ProposeError::TooLong { .. })));
 }
 

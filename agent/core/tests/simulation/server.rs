@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use blixard_core::driver::{
-    Checkpoint, Committed, Content, Driver, Install, LogStore, Membership, MembershipChange, Message, ProposalOutcome,
-    Proposals, ReadId, RefusedMessage, Role, Settings, Status, Write, hard_state_after_snapshot,
+    Checkpoint, Committed, Content, Driver, DriverStatus, Install, LogStore, Membership, MembershipChange, Message,
+    ProposalOutcome, Proposals, ReadId, RefusedMessage, Role, Settings, Write, hard_state_after_snapshot,
 };
 use blixard_core::state;
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::types::{NodeId, RaftId};
 use blixard_testkit::sim::raft::{Replica, Stage};
 
 use super::cluster::{self, FailureDetector};
@@ -161,7 +161,7 @@ impl Server {
         self.node.is_some()
     }
 
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> DriverStatus {
         self.node.as_ref().expect("the server is running").replica.driver.status()
     }
 

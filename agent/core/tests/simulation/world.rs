@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::Command;
-use blixard_core::driver::{Checkpoint, Content, Membership, MembershipChange, Role, Status};
+use blixard_core::driver::{Checkpoint, Content, DriverStatus, Membership, MembershipChange, Role};
 use blixard_core::state;
-use blixard_core::types::{NodeId, RaftId};
+use blixard_model::command::Command;
+use blixard_model::types::{NodeId, RaftId};
 use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::network::Network;
@@ -250,7 +250,7 @@ impl World {
         self.servers.values().filter(|server| server.is_up()).map(|server| server.id).collect()
     }
 
-    pub fn status(&self, id: RaftId) -> Status {
+    pub fn status(&self, id: RaftId) -> DriverStatus {
         self.servers[&id].status()
     }
 

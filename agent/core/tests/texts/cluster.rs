@@ -3,11 +3,11 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Request};
-use blixard_core::manifest::VmSpec;
-use blixard_core::refusal::RefusalReason;
 use blixard_core::state::{EpochOrigin, InitialNode, RowChange, State, Table};
-use blixard_core::types::{
+use blixard_model::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Request};
+use blixard_model::manifest::VmSpec;
+use blixard_model::refusal::RefusalReason;
+use blixard_model::types::{
     ClientId, Generation, Hash, Level, NodeId, NodeRole, Nonce, Resources, SecretId, SecretIds, Term, Timestamp,
 };
 use blixard_testkit::fixture::{self, SEALED_KEY};

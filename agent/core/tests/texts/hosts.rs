@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::{Command, Entry, NewNode, ResealedKey, User, VolumeDirectory};
 use blixard_core::state::{State, Table};
-use blixard_core::types::{
+use blixard_model::command::{Command, Entry, NewNode, ResealedKey, User, VolumeDirectory};
+use blixard_model::types::{
     Availability, ClusterEpoch, Hash, Level, NodeEpoch, NodeId, NodeRole, Nonce, PublicKey, Term, Timestamp, TokenId,
     UserRole,
 };
@@ -120,7 +120,7 @@ pub fn removal(cluster: &mut Cluster) {
         }
     }
     let task = run_on(cluster, GAMMA);
-    report(cluster, task, blixard_core::command::TaskPhase::Running);
+    report(cluster, task, blixard_model::command::TaskPhase::Running);
     for node in [BETA, GAMMA] {
         cluster.apply(Command::SetNodeAlive { node, alive: false });
     }

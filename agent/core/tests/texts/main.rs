@@ -20,7 +20,7 @@ mod vms;
 
 use std::collections::BTreeMap;
 
-use blixard_core::types::Level;
+use blixard_model::types::Level;
 use cluster::Cluster;
 
 /// The first level with a golden file. Cases for text that only older levels store set their own level.

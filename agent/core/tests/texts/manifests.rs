@@ -1,7 +1,7 @@
 //! Refusals of manifests, and the differences that the history of manifests stores.
 
-use blixard_core::command::{Command, ManifestOrigin};
-use blixard_core::types::{Level, PublicKey};
+use blixard_model::command::{Command, ManifestOrigin};
+use blixard_model::types::{Level, PublicKey};
 use serde_json::{Value, json};
 
 use super::cluster::{BETA, Cluster, offer, put, runner, vm};

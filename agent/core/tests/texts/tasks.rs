@@ -1,9 +1,9 @@
 //! Refusals about tasks, and the reasons for which `apply` ends a task.
 
-use blixard_core::command::{Command, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
-use blixard_core::format;
 use blixard_core::state::Table;
-use blixard_core::types::{Exit, Level, NodeId, Resources, TaskId, Timestamp};
+use blixard_model::command::{Command, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
+use blixard_model::format;
+use blixard_model::types::{Exit, Level, NodeId, Resources, TaskId, Timestamp};
 
 use super::cluster::{ALPHA, BETA, Cluster, GAMMA, parse};
 

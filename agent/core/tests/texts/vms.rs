@@ -1,8 +1,8 @@
 //! Refusals about VMs and their instances, the reasons of rollouts, and values that rows store as text.
 
-use blixard_core::command::{Command, InstancePhase, Presence, RolloutStep, SavedFiles};
 use blixard_core::state::Table;
-use blixard_core::types::{Availability, Exit, Generation, Level, NodeEpoch, NodeId, Timestamp};
+use blixard_model::command::{Command, InstancePhase, Presence, RolloutStep, SavedFiles};
+use blixard_model::types::{Availability, Exit, Generation, Level, NodeEpoch, NodeId, Timestamp};
 use serde_json::json;
 
 use super::cluster::{ALPHA, BETA, Cluster, GAMMA, offer, parse, put, runner, spec, vm};

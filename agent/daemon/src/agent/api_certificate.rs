@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use blixard_cluster::pki::{Clock, NodeIdentity};
 use blixard_cluster::transport::Transport;
-use blixard_core::types::Hash;
+use blixard_model::types::Hash;
 use blixard_sys::durable;
 
 use super::inbound::InboundHandler;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::Hash;
 use blixard_host::run_dir::{self, FileError};
+use blixard_model::types::Hash;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 /// File name in the run directory, which is empty after a boot.

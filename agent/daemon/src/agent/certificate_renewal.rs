@@ -18,8 +18,8 @@ use std::time::Duration;
 use blixard_cluster::pki::{Clock, IdentityError, Issued, NodeIdentity};
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_cluster::transport::Transport;
-use blixard_core::command::Command;
-use blixard_core::types::{Hash, RotationStep};
+use blixard_model::command::Command;
+use blixard_model::types::{Hash, RotationStep};
 use blixard_sys::durable;
 
 use super::inbound::InboundHandler;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::state::State;
-use blixard_core::types::{Need, NodeId};
 use blixard_host::requirements::{self, access};
 use blixard_host::run_dir::{Account, RunDir};
+use blixard_model::types::{Need, NodeId};
 use tokio::sync::watch;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

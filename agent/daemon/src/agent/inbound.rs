@@ -8,13 +8,13 @@ use blixard_cluster::transport::{
     Admission, ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Credential, Denials, ForwardError,
     Heartbeat, Inbound, LeaseError, Member, MemberDirectory, PeerEvent, PeerRefusal, SnapshotRows,
 };
-use blixard_core::command::{Command, Entry, NewNode, Reply};
 use blixard_core::driver::{Message, Position};
-use blixard_core::format;
-use blixard_core::limits::BACKGROUND_APPLY_BYTES;
 use blixard_core::state::Cluster;
-use blixard_core::types::{ClusterId, Hash, NodeId, SecretId};
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
+use blixard_model::command::{Command, Entry, NewNode, Reply};
+use blixard_model::format;
+use blixard_model::limits::BACKGROUND_APPLY_BYTES;
+use blixard_model::types::{ClusterId, Hash, NodeId, SecretId};
 use tokio::time::Instant;
 
 use crate::api;

@@ -3,27 +3,27 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use blixard_core::fence::{FenceStatus, Stage};
-use blixard_core::types::{InstanceId, StorePath};
-use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
 use blixard_host::guest::display;
 use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::inventory::devices::{self, Bridge};
 use blixard_host::inventory::{self, persistence};
 use blixard_host::net::exchange;
-use blixard_host::net::host_firewall;
-use blixard_host::net::host_firewall::listing::{Families, Ruleset};
+use blixard_host::net::link::calls_netfilter;
 use blixard_host::nix::Archives;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::fence::{FenceStatus, Stage};
+use blixard_model::types::{InstanceId, StorePath};
+use blixard_model::unit::{HostUsage, UnitPhase, Usage, VmUnit};
+use blixard_net::host_firewall;
+use blixard_net::host_firewall::listing::{Families, Ruleset};
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
 use super::relay_facts;
 use crate::api::{GuestStream, Instances, TaskFiles};
-use crate::config::Backups;
-use crate::config::Config;
+use crate::config::{Backups, Config};
 use crate::reconciler::lease;
 use crate::usage::History;
 use crate::volume_jobs::JobDir;
@@ -82,8 +82,8 @@ impl<U: Units> Instances for LocalInstances<U> {
         History::of(&self.config)
     }
 
-    fn network_status(&self) -> exchange::Status {
-        exchange::Status::read(&RunDir::new(&self.config.node.run_dir))
+    fn network_status(&self) -> exchange::NetworkStatus {
+        exchange::NetworkStatus::read(&RunDir::new(&self.config.node.run_dir))
     }
 
     fn volumes(&self) -> VolumeDir {
@@ -162,7 +162,7 @@ fn examine(
         let found = devices::bridge(classes, &name);
         let exists = found.is_some();
         let Bridge { up, mtu, uplinks, taps } = found.unwrap_or_default();
-        let calls = |tables| exists && host_firewall::calls_netfilter(classes, sysctls, &name, tables);
+        let calls = |tables| exists && calls_netfilter(classes, sysctls, &name, tables);
         let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
         proto::Bridge {
             exists,

@@ -9,8 +9,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
+use blixard_core::REPLACE_NODE_HINT;
 use blixard_host::inventory::MachineId;
+use blixard_model::NEWER_AGENT_HINT;
 use blixard_sys::durable;
 
 /// File name in the data directory. The file has one line: the id of the machine that owns the data.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use blixard_cluster::server::RunnerFetcher;
-use blixard_core::types::{InstanceId, NodeName, StorePath};
 use blixard_host::nix::{self, Archives, PeerFuture};
+use blixard_model::types::{InstanceId, NodeName, StorePath};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{BringRunnerRequest, ExplainRequest, Freshness, ReadStoreRequest, StatusRequest};
 use blixard_proto::compat::is_outdated_agent;

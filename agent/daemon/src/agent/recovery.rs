@@ -16,12 +16,12 @@ use blixard_cluster::pki::{self, Authority, AuthorityError, IdentityError, NodeK
 use blixard_cluster::server::{NodeError, directory_of, now};
 use blixard_cluster::store::{BackupError, BackupHeader, Store, StoreError, read_backup};
 use blixard_cluster::wal::{Wal, WalError};
-use blixard_core::command::{Entry, NewNode};
 use blixard_core::driver::{LogStore as _, Position, Recovered};
-use blixard_core::format::Unreadable;
 use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader};
-use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, NodeRole, RaftId, Term};
 use blixard_host::volumes::{VolumeDir, VolumesError};
+use blixard_model::command::{Entry, NewNode};
+use blixard_model::format::Unreadable;
+use blixard_model::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, NodeRole, RaftId, Term};
 use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{CWD, RenameFlags};
 

@@ -6,11 +6,7 @@ use std::time::Duration;
 
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
-use blixard_core::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory};
-use blixard_core::fence::{SUSPENSION_SINCE, SuspensionPolicy};
 use blixard_core::state::STORAGE_IDS_SINCE;
-use blixard_core::types::{Hash, Level, Need};
-use blixard_core::{migration, replication};
 use blixard_host::files::probe::Condition;
 use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::inventory;
@@ -19,6 +15,10 @@ use blixard_host::run_dir::RunDir;
 use blixard_host::shared_storage::monitor;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory};
+use blixard_model::fence::{SUSPENSION_SINCE, SuspensionPolicy};
+use blixard_model::types::{Hash, Level, Need};
+use blixard_model::{migration, replication};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -123,7 +123,7 @@ pub fn start_reconciler<U: Units, F>(
         let understands = own.registered_level();
         let mut has = file_access::met(&own, &checked.borrow(), &run_dir, has_watchdog && fence >= FENCE_RESETS_SINCE);
         let network = network.borrow().clone();
-        has.extend(network.met_needs().filter(|_| understands >= blixard_core::network::SINCE));
+        has.extend(network.met_needs().filter(|_| understands >= blixard_model::network::SINCE));
         let storage_ids = identify_storage(&own, &run_dir, &mut has);
         let fence = NodeInfo::fence_at(understands, fence);
         let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
@@ -141,12 +141,12 @@ pub fn start_reconciler<U: Units, F>(
             storage_ids,
             suspension: if understands >= SUSPENSION_SINCE { policy } else { SuspensionPolicy::default() },
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
-            tunnel: network.tunnel().filter(|_| understands >= blixard_core::network::SINCE),
-            services: network.services.filter(|_| understands >= blixard_core::network::SINCE),
-            firewalls: network.firewalls.filter(|_| understands >= blixard_core::network::SINCE),
+            tunnel: network.tunnel().filter(|_| understands >= blixard_model::network::SINCE),
+            services: network.services.filter(|_| understands >= blixard_model::network::SINCE),
+            firewalls: network.firewalls.filter(|_| understands >= blixard_model::network::SINCE),
             ..offered.clone()
         };
-        if understands >= blixard_core::network::SINCE {
+        if understands >= blixard_model::network::SINCE {
             uplinks::register(&mut info, default_bridge.as_deref(), &unplugged.borrow());
         }
         // Any registered fence makes failover automatic, and the hosts without one could then run no such VM.

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use blixard_core::replication::Order;
 use blixard_host::relay::OrdersFile;
 use blixard_host::run_dir::{self, RunDir};
+use blixard_model::replication::Order;
 use blixard_proto::api as proto;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;

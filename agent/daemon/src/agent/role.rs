@@ -16,9 +16,9 @@ use blixard_cluster::server::{self, CommonParts, Handle, LoopExit, LoopExitRecei
 use blixard_cluster::store::Store;
 use blixard_cluster::transport::{self, MemberDirectory, Transport};
 use blixard_core::driver::{Driver, Settings};
-use blixard_core::types::{ClientId, Hash, NodeId, RaftId};
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::{Units, UnitsError};
+use blixard_model::types::{ClientId, Hash, NodeId, RaftId};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

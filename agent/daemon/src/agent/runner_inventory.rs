@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::{IMAGE_DIGESTS_SINCE, RunnerInventory, RunnersDigest};
-use blixard_core::types::{Level, NodeName, StorePath};
 use blixard_host::inventory::huge_page_pool_mib;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, GuestRunners, Units};
+use blixard_model::command::{IMAGE_DIGESTS_SINCE, RunnerInventory, RunnersDigest};
+use blixard_model::types::{Level, NodeName, StorePath};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::error_chain;

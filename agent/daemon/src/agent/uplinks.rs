@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::NodeInfo;
-use blixard_core::manifest::networks::DEFAULT_LAN;
 use blixard_core::state::State;
-use blixard_core::types::{Need, NodeId, NodeName, StorePath};
 use blixard_host::inventory::devices;
 use blixard_host::net::macvtap;
 use blixard_host::runner::Runner;
+use blixard_model::command::NodeInfo;
+use blixard_model::manifest::networks::DEFAULT_LAN;
+use blixard_model::types::{Need, NodeId, NodeName, StorePath};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::sync::watch;

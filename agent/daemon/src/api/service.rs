@@ -2,18 +2,18 @@
 
 use std::pin::Pin;
 
-use super::handlers::attach::Console;
-use blixard_core::command::{Command, Presence};
-use blixard_core::limits;
-use blixard_core::manifest::VmSpec;
-use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
-use blixard_core::unit::Usage;
+use blixard_model::command::{Command, Presence};
+use blixard_model::limits;
+use blixard_model::manifest::VmSpec;
+use blixard_model::refusal::{LIST_VMS_HINT, vm_not_found};
+use blixard_model::unit::Usage;
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::handlers::attach::Console;
 use super::handlers::host_reports;
 use super::handlers::status::{explain_unreachable, status};
 use super::middleware::scope::VmScope;

@@ -4,7 +4,7 @@ use blixard_cluster::pki::anchor_of;
 use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
-use blixard_core::types::{NodeId, TokenId};
+use blixard_model::types::{NodeId, TokenId};
 use blixard_proto::api as proto;
 use blixard_proto::compat::ABOUT_TO_BE_PLACED;
 use blixard_proto::state::TokenState;

@@ -5,9 +5,9 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::types::VmName;
 use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::volumes::backup_history::{BackupSchedule, TargetKind};
+use blixard_model::types::VmName;
 use serde::Deserialize;
 
 use super::absolute_if_any;

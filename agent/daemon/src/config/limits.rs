@@ -1,6 +1,6 @@
 //! The limits on the lists, tables and strings of a configuration. They apply to every key, including future ones.
 
-use blixard_core::limits::{CONFIG_ENTRIES, CONFIG_STRING, Excess, LABEL_KEY};
+use blixard_model::limits::{CONFIG_ENTRIES, CONFIG_STRING, Excess, LABEL_KEY};
 use toml::de::{DeTable, DeValue};
 
 /// The table that has limits of its own. A starting agent tolerates it, so that an upgrade cannot lock a host out.

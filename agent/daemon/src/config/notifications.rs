@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use blixard_core::limits::{NOTIFICATION_HEADERS, NOTIFICATION_TARGETS, NOTIFICATION_WEB_URL};
-use blixard_core::types::NodeName;
+use blixard_model::limits::{NOTIFICATION_HEADERS, NOTIFICATION_TARGETS, NOTIFICATION_WEB_URL};
+use blixard_model::types::NodeName;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 

@@ -1,7 +1,7 @@
 //! CPU overcommit: how many vCPUs a host offers for each of its CPUs.
 
-use blixard_core::command::NodeInfo;
-use blixard_core::types::Level;
+use blixard_model::command::NodeInfo;
+use blixard_model::types::Level;
 use serde::Deserialize;
 
 use super::ResourceOverrides;
@@ -55,8 +55,8 @@ impl ResourceOverrides {
 mod tests {
     use std::path::Path;
 
-    use blixard_core::format::level_of;
-    use blixard_core::types::Resources;
+    use blixard_model::format::level_of;
+    use blixard_model::types::Resources;
 
     use super::*;
     use crate::config::{Config, ConfigError};

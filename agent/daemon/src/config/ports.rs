@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use blixard_core::types::Address;
+use blixard_model::types::Address;
 use serde::Deserialize;
 use toml::Spanned;
 

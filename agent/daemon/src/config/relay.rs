@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
-use blixard_core::types::Address;
+use blixard_model::types::Address;
 use serde::Deserialize;
 
 use super::Config;

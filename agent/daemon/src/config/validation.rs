@@ -1,6 +1,6 @@
 //! Configuration rules that types cannot express.
 
-use blixard_core::types::{Address, NodeRole};
+use blixard_model::types::{Address, NodeRole};
 
 use super::{ClusterConfig, Config};
 

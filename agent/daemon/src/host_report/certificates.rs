@@ -1,7 +1,7 @@
 //! The problems of this host's certificates.
 
 use blixard_cluster::transport::CertificateStatus;
-use blixard_core::types::{NodeName, Timestamp};
+use blixard_model::types::{NodeName, Timestamp};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 

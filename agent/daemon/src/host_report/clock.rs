@@ -1,6 +1,6 @@
 //! Detects that this host's wall clock differs from those of most servers.
 
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::duration::age;

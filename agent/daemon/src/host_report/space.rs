@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::types::{Need, NodeName};
 use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::files::space::Space;
 use blixard_host::run_dir::{self, RunDir};
@@ -14,6 +13,7 @@ use blixard_host::shared_storage;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::mounts::{self, MountCheck};
+use blixard_model::types::{Need, NodeName};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use serde::{Deserialize, Serialize};

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::types::InstanceId;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use tokio::sync::watch;
 

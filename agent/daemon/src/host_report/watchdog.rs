@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::fence::{Stage, Unable};
-use blixard_core::types::NodeName;
 use blixard_host::inventory::devices;
+use blixard_model::fence::{Stage, Unable};
+use blixard_model::types::NodeName;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::sync::watch;

@@ -149,7 +149,7 @@ pub fn suspension(scrape: &mut Scrape, host: &str, suspension: Option<&proto::Su
     );
 }
 
-pub fn network(scrape: &mut Scrape, host: &str, status: &exchange::Status) {
+pub fn network(scrape: &mut Scrape, host: &str, status: &exchange::NetworkStatus) {
     scrape.rows(&status.connections, |(vm, _)| [vec![("vm", vm.to_string())], host_labels(host)].concat()).add(
         "blixard_service_connections_total",
         "Connections and UDP flows that the host has sent to the replicas of the service.",

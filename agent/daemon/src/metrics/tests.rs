@@ -11,7 +11,7 @@ fn the_docs_list_every_metric_and_rules_and_dashboard_use_no_other() {
     host::usage(&mut scrape, "alpha", &proto::MeasureHostReply::default());
     host::copies(&mut scrape, "alpha", &[]);
     host::suspension(&mut scrape, "alpha", None);
-    host::network(&mut scrape, "alpha", &exchange::Status::default());
+    host::network(&mut scrape, "alpha", &exchange::NetworkStatus::default());
     cluster::ClusterMetrics::default().record(&mut scrape);
     let names: BTreeSet<_> = scrape.names().collect();
     let named_in = |path: &str| -> BTreeSet<String> {

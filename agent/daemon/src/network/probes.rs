@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use blixard_core::manifest::networks::MAX_MTU;
-use blixard_core::network::{Directory, Endpoint, PROBE_PORT, PathFault, PathMonitor, Peer, VXLAN_OVERHEAD};
-use blixard_core::types::NodeId;
+use blixard_model::manifest::networks::MAX_MTU;
+use blixard_model::network::{Directory, Endpoint, PROBE_PORT, PathFault, PathMonitor, Peer, VXLAN_OVERHEAD};
+use blixard_model::types::NodeId;
 use rustix::net::sockopt;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;

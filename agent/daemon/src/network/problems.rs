@@ -2,18 +2,18 @@
 
 use std::net::Ipv4Addr;
 
-use blixard_core::network::Directory;
-use blixard_core::types::{NodeName, VmName};
 use blixard_host::net::exchange::{
-    Attempt, Forgery, NOT_RUNNING, ProviderRoute, ServiceFault, Status, Unenforceable, route_unit,
+    Attempt, Forgery, NOT_RUNNING, NetworkStatus, ProviderRoute, ServiceFault, Unenforceable, route_unit,
 };
-use blixard_host::net::facts::{is_forwarding_off, lacks_ipv4_route, routes};
 use blixard_host::net::tap::NO_BRIDGE;
+use blixard_model::network::Directory;
+use blixard_model::types::{NodeName, VmName};
+use blixard_net::facts::{is_forwarding_off, lacks_ipv4_route, routes};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::boot_time;
 
-pub fn of(host: &NodeName, status: &Status, directory: &Directory) -> Vec<Problem> {
+pub fn of(host: &NodeName, status: &NetworkStatus, directory: &Directory) -> Vec<Problem> {
     let networks = directory.networks.iter().filter_map(|(name, network)| {
         let (message, hint) = match (status.network(name)?, &status.dns_error) {
             (Err(cause), _) => (
@@ -106,7 +106,7 @@ fn of_provider_route(host: &NodeName, ip: Ipv4Addr, route: &ProviderRoute) -> Op
     Some(Problem { resource: ip.to_string(), ..Problem::new(code, Subject::Host(host.as_str()), message, hint) })
 }
 
-pub fn of_firewalls(host: &NodeName, status: &Status, error: Option<String>) -> Vec<Problem> {
+pub fn of_firewalls(host: &NodeName, status: &NetworkStatus, error: Option<String>) -> Vec<Problem> {
     let code = ProblemCode::FirewallNotEnforced;
     let of_host = error.map(|error| {
         let message =

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::types::BootTime;
 use blixard_host::run_dir;
+use blixard_model::types::BootTime;
 use blixard_proto::api::{Problem, ProblemSubject};
 use blixard_proto::problem::Severity;
 use blixard_sys::{ErrorText, boot_time};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::message::{Item, Message, Status};
+use super::message::{AlertStatus, Item, Message};
 use super::{Notifier, delivery};
 use crate::config::Config;
 
@@ -41,7 +41,7 @@ pub async fn report(config: &Config, reason: &str) {
         ..Problem::default()
     };
     let origin = notifier.origin(notifier.cluster.read(|ledger| ledger.cluster.clone()).await);
-    let message = Message::new(Status::Event, &origin, 0, Item::of(&problem));
+    let message = Message::new(AlertStatus::Event, &origin, 0, Item::of(&problem));
     let message = &message.with_link(notifier.settings.web_url.as_deref());
 
     let path = record_path(config);

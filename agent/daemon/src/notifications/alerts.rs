@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::types::Availability;
+use blixard_model::types::Availability;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::{RolloutPhase, StandbyPurpose};

@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::TaskPhase;
 use blixard_core::state::{EventKind, Instance, InstanceEvent, State, Task};
-use blixard_core::types::{Exit, ExitCause, Failover, InstanceId, RestartPolicy, TaskId};
+use blixard_model::command::TaskPhase;
+use blixard_model::types::{Exit, ExitCause, Failover, InstanceId, RestartPolicy, TaskId};
 use blixard_proto::api::{Problem, ProblemSubject};
 use blixard_proto::problem::Severity;
 use serde::{Deserialize, Serialize};

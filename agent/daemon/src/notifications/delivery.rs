@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 
-use blixard_core::limits::NOTIFICATION_SECRET;
-use blixard_core::untrusted::abbreviate;
+use blixard_model::limits::NOTIFICATION_SECRET;
+use blixard_model::untrusted::abbreviate;
 use blixard_sys::input;
 use blixard_sys::program::{self, Keep};
 
-use super::message::{Message, Status};
+use super::message::{AlertStatus, Message};
 use crate::config::notifications::template::Markup;
 use crate::config::notifications::{Endpoint, Method, TOKEN_PLACEHOLDER, Target, UrlSource, is_url};
 
@@ -61,9 +61,9 @@ pub async fn send(target: &Target, message: &Message) -> Result<(), Failure> {
         }
         Target::Ntfy(endpoint) => {
             let (priority, tag) = match message.status {
-                Status::Firing if message.main.severity == "error" => ("high", "rotating_light"),
-                Status::Firing | Status::Event => ("default", "warning"),
-                Status::Resolved | Status::Test => ("default", "white_check_mark"),
+                AlertStatus::Firing if message.main.severity == "error" => ("high", "rotating_light"),
+                AlertStatus::Firing | AlertStatus::Event => ("default", "warning"),
+                AlertStatus::Resolved | AlertStatus::Test => ("default", "white_check_mark"),
             };
             let mut request = Request::to(endpoint).await?;
             request.set_header("Content-Type", "text/plain; charset=utf-8");

@@ -1,7 +1,7 @@
 //! Finds failovers in the cluster's events. A status does not show them, and their host may be back already.
 
 use blixard_core::state::{EventKind, InstanceEvent, NodeEvent, PlacementReason, State};
-use blixard_core::types::{Failover as FailoverPolicy, InstanceId, NodeName, Timestamp};
+use blixard_model::types::{Failover as FailoverPolicy, InstanceId, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Maximum events scanned per read of the state, which blocks applying entries.
@@ -56,9 +56,9 @@ fn rebooted_with(state: &State, host: &NodeName, booted_at: Timestamp) -> Vec<Fa
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, NodeInfo};
-    use blixard_core::manifest::VmSpec;
-    use blixard_core::types::{Generation, Hash, Hypervisor, NodeId, NodeRole, Resources, Term};
+    use blixard_model::command::{Command, NodeInfo};
+    use blixard_model::manifest::VmSpec;
+    use blixard_model::types::{Generation, Hash, Hypervisor, NodeId, NodeRole, Resources, Term};
     use blixard_testkit::fixture::{bootstrap, entry, host, register, store_path};
 
     use super::*;

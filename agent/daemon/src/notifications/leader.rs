@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
-use blixard_core::types::{NodeId, Term};
+use blixard_model::types::{NodeId, Term};
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
 use futures_util::future::join_all;

@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// Discards a ledger that is left from another cluster.
-    pub async fn claim(&self, cluster: &str) {
+    pub async fn bind_to(&self, cluster: &str) {
         let mut ledger = self.ledger.lock().await;
         if ledger.cluster != cluster {
             *ledger = Ledger { cluster: cluster.to_owned(), ..Ledger::default() };
@@ -127,7 +127,7 @@ impl Store {
 
     /// Adopts an encoded ledger of `cluster` and returns nothing, or returns the own one if that is later.
     pub async fn merge(&self, cluster: &str, offered: &[u8]) -> Vec<u8> {
-        self.claim(cluster).await;
+        self.bind_to(cluster).await;
         let offered = serde_json::from_slice::<Ledger>(offered).ok().filter(|offered| offered.cluster == cluster);
         let mut ledger = self.ledger.lock().await;
         let Some(offered) = offered.filter(|offered| offered.revision >= ledger.revision) else {
@@ -163,7 +163,7 @@ mod tests {
             ledger.enqueue(Message { id: number.to_string(), ..message.clone() }, &["mail".to_owned()].into());
         }
         assert_eq!((ledger.queued_for("mail").next().unwrap().id.as_str(), ledger.dropped), ("3", 3));
-        assert!(ledger.encode().len() < blixard_core::limits::REQUEST.max);
+        assert!(ledger.encode().len() < blixard_model::limits::REQUEST.max);
         ledger.retain_deliveries(|_, _| false);
         assert_eq!((ledger.queue.len(), ledger.dropped), (0, 0));
     }

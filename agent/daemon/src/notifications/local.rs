@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api::{Problem, TestNotificationsRequest};
 use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::problem::{ProblemCode, Subject};

@@ -3,8 +3,8 @@
 //! Problems can quote a guest. Each of their texts is therefore made one short, printable line. A title, which goes
 //! into headers, consists only of codes and names.
 
-use blixard_core::types::{Hash, TaskId};
-use blixard_core::untrusted::abbreviate;
+use blixard_model::types::{Hash, TaskId};
+use blixard_model::untrusted::abbreviate;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, needs_own_hint};
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ const MAX_TITLE_CHARS: usize = 120;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Status {
+pub enum AlertStatus {
     Firing,
     Resolved,
     /// Something has happened that needs no resolution.
@@ -31,7 +31,7 @@ pub enum Status {
     Test,
 }
 
-impl Status {
+impl AlertStatus {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Firing => "firing",
@@ -100,7 +100,7 @@ pub struct Message {
     pub id: String,
     /// The id of the message that has reported the problem.
     pub incident: String,
-    pub status: Status,
+    pub status: AlertStatus,
     pub origin: Origin,
     /// The problem that the message is about.
     pub main: Item,
@@ -116,7 +116,7 @@ pub struct Message {
 
 impl Message {
     /// `sequence` tells apart the messages with the same origin.
-    pub fn new(status: Status, origin: &Origin, sequence: u64, main: Item) -> Self {
+    pub fn new(status: AlertStatus, origin: &Origin, sequence: u64, main: Item) -> Self {
         let Origin { cluster, host, time_ms } = origin;
         let id = id_of(&format!("{cluster} {host} {time_ms} {sequence} {:?}", main.key));
         Self {
@@ -135,14 +135,14 @@ impl Message {
 
     pub fn test(origin: &Origin) -> Self {
         let text = format!("{} can deliver notifications to this target", origin.host);
-        Self::new(Status::Test, origin, 0, Item::about_cluster("test", text, ""))
+        Self::new(AlertStatus::Test, origin, 0, Item::about_cluster("test", text, ""))
     }
 
     /// Returns a message about failovers whose host is not reported itself.
     pub fn failover(origin: &Origin, sequence: u64, failovers: &[Failover]) -> Self {
         let text = "VMs were restarted, because their host had crashed or lost its lease".to_owned();
         let main = Item::about_cluster("failover", text, "see `blixard events`, and the journal of that host");
-        Self::new(Status::Event, origin, sequence, main).with_failovers(failovers)
+        Self::new(AlertStatus::Event, origin, sequence, main).with_failovers(failovers)
     }
 
     pub fn with_related(self, problems: &[&Problem]) -> Self {
@@ -162,7 +162,7 @@ impl Message {
         let main =
             Item { severity: self.main.severity.clone(), ..Item::about_cluster("notification-refused", text, hint) };
         let id = id_of(&self.id);
-        Self { incident: id.clone(), id, ..Self::new(Status::Event, &self.origin, 0, main) }
+        Self { incident: id.clone(), id, ..Self::new(AlertStatus::Event, &self.origin, 0, main) }
     }
 
     /// Links to the subject's page in the web UI at `web_url`, or else to a list. The routes are those of `ui/main.js`.
@@ -178,9 +178,9 @@ impl Message {
             // Only a run has a page, and the subject of a named task is its name.
             ("task", _) if name.parse::<TaskId>().is_ok_and(|id| id.to_string() == *name) => format!("tasks/{name}"),
             ("task", _) => "tasks".to_owned(),
-            (_, Status::Firing) => "problems".to_owned(),
-            (_, Status::Event) => "events".to_owned(),
-            (_, Status::Resolved | Status::Test) => String::new(),
+            (_, AlertStatus::Firing) => "problems".to_owned(),
+            (_, AlertStatus::Event) => "events".to_owned(),
+            (_, AlertStatus::Resolved | AlertStatus::Test) => String::new(),
         };
         Self { link: web_url.map(|url| format!("{url}/#/{page}")), ..self }
     }
@@ -188,7 +188,7 @@ impl Message {
     /// Returns one line of printable ASCII.
     pub fn title(&self) -> String {
         let Key { code, name, .. } = &self.main.key;
-        let prefix = if self.status == Status::Resolved { "resolved: " } else { "" };
+        let prefix = if self.status == AlertStatus::Resolved { "resolved: " } else { "" };
         let subject = if name.is_empty() { String::new() } else { format!(" {name}") };
         let is_safe = |letter: &char| letter.is_ascii_alphanumeric() || " -_.:".contains(*letter);
         let words: String = format!("{prefix}{code}{subject}").chars().filter(is_safe).take(MAX_TITLE_CHARS).collect();
@@ -224,7 +224,7 @@ impl Message {
         let unlisted = self.related_count.saturating_sub(self.related.len());
         let more = (unlisted > 0).then(|| format!("and {unlisted} more problems"));
         let mut lines = Vec::new();
-        if self.status == Status::Firing && self.main.key.is(ProblemCode::HostUnreachable) {
+        if self.status == AlertStatus::Firing && self.main.key.is(ProblemCode::HostUnreachable) {
             // The hint for a host ends with its removal, so it comes last.
             let (hosts, mut effects): (Vec<&Item>, Vec<&Item>) =
                 items.partition(|item| item.key.is(ProblemCode::HostUnreachable));
@@ -238,7 +238,7 @@ impl Message {
             lines.extend(more);
             lines.extend(hosts.iter().filter_map(|host| host.hint_line("  ")));
         } else {
-            let is_resolved = self.status == Status::Resolved;
+            let is_resolved = self.status == AlertStatus::Resolved;
             for item in items {
                 lines.push(item.line(if is_resolved { "resolved" } else { &item.severity }));
                 lines.extend(item.hint_line("  ").filter(|_| !is_resolved));
@@ -340,19 +340,19 @@ pub mod tests {
     pub fn hostile() -> Message {
         let text = HOSTILE.repeat(100);
         let problem = Problem::new(ProblemCode::TaskStuck, Subject::Task(&text), &text, &text);
-        Message::new(Status::Firing, &origin(), 1, Item::of(&problem)).with_related(&[&problem; 30])
+        Message::new(AlertStatus::Firing, &origin(), 1, Item::of(&problem)).with_related(&[&problem; 30])
     }
 
     #[test]
     fn a_message_links_to_the_page_of_its_subject() {
         for (status, subject, page) in [
-            (Status::Firing, Subject::Host("beta"), "hosts/beta"),
-            (Status::Resolved, Subject::Instance("web-0"), "vms/web-0"),
-            (Status::Event, Subject::Task("nightly"), "tasks"),
-            (Status::Event, Subject::Task("task-7"), "tasks/task-7"),
-            (Status::Firing, Subject::Instance("../x"), "problems"),
-            (Status::Firing, Subject::Vm("web"), "problems"),
-            (Status::Event, Subject::Cluster, "events"),
+            (AlertStatus::Firing, Subject::Host("beta"), "hosts/beta"),
+            (AlertStatus::Resolved, Subject::Instance("web-0"), "vms/web-0"),
+            (AlertStatus::Event, Subject::Task("nightly"), "tasks"),
+            (AlertStatus::Event, Subject::Task("task-7"), "tasks/task-7"),
+            (AlertStatus::Firing, Subject::Instance("../x"), "problems"),
+            (AlertStatus::Firing, Subject::Vm("web"), "problems"),
+            (AlertStatus::Event, Subject::Cluster, "events"),
         ] {
             let item = Item::of(&Problem::new(ProblemCode::TaskStuck, subject, "", ""));
             let message = Message::new(status, &origin(), 1, item).with_link(Some("https://example.org"));
@@ -361,7 +361,10 @@ pub mod tests {
             assert_eq!(message.email().lines().last().unwrap(), link);
         }
         let item = Item::of(&Problem::new(ProblemCode::ServerNotJoined, Subject::Host("gamma"), "", ""));
-        assert_eq!(Message::new(Status::Firing, &origin(), 1, item).with_link(Some("")).link.unwrap(), "/#/problems");
+        assert_eq!(
+            Message::new(AlertStatus::Firing, &origin(), 1, item).with_link(Some("")).link.unwrap(),
+            "/#/problems"
+        );
     }
 
     #[test]
@@ -387,7 +390,7 @@ pub mod tests {
             ["error task-stuck: ", "  hint: ", "and 21 more problems", "Seen by alpha in cluster 01234567 at 2027"];
         for line in body.lines().filter(|line| !line.is_empty()) {
             assert!(starts.iter().any(|start| line.starts_with(start)) && line.len() < 998, "{line}");
-            assert!(!line.contains(blixard_core::untrusted::is_control), "{line}");
+            assert!(!line.contains(blixard_model::untrusted::is_control), "{line}");
         }
     }
 }

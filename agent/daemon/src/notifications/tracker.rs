@@ -9,7 +9,7 @@ use super::alerts::{Alert, Key, Urgency};
 use super::crashes::Throttle;
 use super::failovers::Failover;
 use super::ledger::{Incident, Ledger};
-use super::message::{Item, Message, Origin, Status};
+use super::message::{AlertStatus, Item, Message, Origin};
 use crate::config::notifications::Notifications;
 
 /// How long the message about a lost host waits for its failovers, which the slowest watchdog may delay.
@@ -98,7 +98,7 @@ impl Tracker {
         ledger.crashes.pending.retain(|crash| !crash.is_of_any(&reported));
         let due = self.crashes.take_due(&mut ledger.crashes.pending, &unreported, self.delay, seen.now);
         if let Some((main, related)) = due.split_first() {
-            let message = Message::new(Status::Event, &seen.origin, ledger.sequence, Item::of(main));
+            let message = Message::new(AlertStatus::Event, &seen.origin, ledger.sequence, Item::of(main));
             ledger.enqueue(message.with_related(&related.iter().collect::<Vec<_>>()), &self.targets);
         }
     }
@@ -137,7 +137,7 @@ impl Tracker {
                     incident: incident.id,
                     related: incident.alike,
                     related_count: incident.alike_count,
-                    ..Message::new(Status::Resolved, &seen.origin, ledger.sequence, incident.main)
+                    ..Message::new(AlertStatus::Resolved, &seen.origin, ledger.sequence, incident.main)
                 };
                 ledger.enqueue(message, &self.targets);
             }
@@ -197,8 +197,8 @@ impl Tracker {
         let mut related: Vec<_> = keys.iter().filter(|key| *key != due).map(|key| &seen.alerts[key].problem).collect();
         related.sort_by_key(|problem| (problem.code != due.code, !problem.is_error()));
         let failovers = if is_host_loss { self.take_failovers() } else { Vec::new() };
-        let message =
-            Message::new(Status::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem)).with_related(&related);
+        let message = Message::new(AlertStatus::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem))
+            .with_related(&related);
         ledger.incidents.push(Incident {
             id: message.id.clone(),
             main: message.main.clone(),

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{TaskPhase, TaskReport, TraceParent};
-use blixard_core::reconcile::{self, Reason, UnitAction, UnitChange};
-use blixard_core::types::{Generation, InstanceId, StorePath, TaskId};
-use blixard_core::unit::{Observed, UnitPhase, VmUnit};
+use blixard_core::reconcile::{self, Reason, UnitAction};
 use blixard_host::systemd::{Units, UnitsError};
+use blixard_model::command::{TaskPhase, TaskReport, TraceParent};
+use blixard_model::types::{Generation, InstanceId, StorePath, TaskId};
+use blixard_model::unit::{Observed, UnitChange, UnitPhase, VmUnit};
 use tokio::sync::oneshot;
 
 use crate::telemetry::traces::Span;
@@ -23,7 +23,7 @@ pub struct Attempts {
     prepared: BTreeMap<String, StorePath>,
     failed: BTreeMap<String, Failure>,
     /// Tasks that were reported as running and may therefore be started.
-    claimed: BTreeSet<TaskId>,
+    reported_running: BTreeSet<TaskId>,
     /// See [`reconcile::KnownAttempts`].
     restarts: BTreeMap<InstanceId, (Generation, String)>,
 }
@@ -88,7 +88,7 @@ impl Attempts {
             in_progress: self.in_progress.keys().cloned().collect(),
             failures: self.failed.iter().map(message).collect(),
             failed_generations: self.failed.values().filter_map(Failure::generation).collect(),
-            claimed: self.claimed.clone(),
+            reported_running: self.reported_running.clone(),
             restarts: self.restarts.clone(),
         }
     }
@@ -97,8 +97,8 @@ impl Attempts {
     pub fn report(&mut self, reports: &[TaskReport]) {
         for report in reports {
             match report.phase {
-                TaskPhase::Running => self.claimed.insert(report.task),
-                TaskPhase::Ended(_) => self.claimed.remove(&report.task),
+                TaskPhase::Running => self.reported_running.insert(report.task),
+                TaskPhase::Ended(_) => self.reported_running.remove(&report.task),
             };
         }
     }
@@ -329,8 +329,8 @@ fn name_of(change: &UnitChange) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::NodeEpoch;
-    use blixard_core::unit::ObservedVm;
+    use blixard_model::types::NodeEpoch;
+    use blixard_model::unit::ObservedVm;
 
     use super::*;
 

@@ -10,8 +10,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::types::InstanceId;
 use blixard_host::systemd::{Units, UnitsError};
+use blixard_model::types::InstanceId;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 

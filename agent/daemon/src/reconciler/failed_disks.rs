@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::{AuditAction, Command};
-use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
-use blixard_core::unit::VmUnit;
 use blixard_host::guest_monitor::file_systems::{FileSystems, PROBE_INTERVAL};
 use blixard_host::guest_monitor::{self, GuestFaults};
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::{VolumeDir, mounts};
+use blixard_model::command::{AuditAction, Command};
+use blixard_model::refusal::RefusalReason;
+use blixard_model::types::{InstanceId, NodeId};
+use blixard_model::unit::VmUnit;
 use blixard_sys::error_chain;
 
 use super::forced_stops::ForcedStops;

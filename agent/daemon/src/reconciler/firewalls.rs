@@ -1,9 +1,10 @@
 //! Delays the start of a VM until the directory has its firewall. The launcher learns from there that it must wait for rules.
 
-use blixard_core::network::Directory;
-use blixard_core::reconcile::{UnitAction, UnitChange};
+use blixard_core::reconcile::UnitAction;
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
+use blixard_model::network::Directory;
+use blixard_model::types::NodeId;
+use blixard_model::unit::UnitChange;
 use tokio::sync::watch;
 
 pub struct FirewallWait {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
-use blixard_core::unit::VmUnit;
+use blixard_model::types::{InstanceId, NodeId};
+use blixard_model::unit::VmUnit;
 
 /// The units to power off. Clones share the state, which an agent restart discards.
 #[derive(Clone, Default)]

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_cluster::transport::LeaseError;
-use blixard_core::command::Command;
-use blixard_core::fence::{self, FenceRequest, FenceStatus, SUSPENSION_SINCE, Stage, Suspension, SuspensionPolicy};
 use blixard_core::lease::renewal::{RESPONSE_WAIT, RETRY_DELAY, RenewalStep, next_step};
-use blixard_core::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
 use blixard_host::fence::FenceClientError;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::call_fence;
+use blixard_model::command::Command;
+use blixard_model::fence::{self, FenceRequest, FenceStatus, SUSPENSION_SINCE, Stage, Suspension, SuspensionPolicy};
+use blixard_model::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
 use blixard_sys::boot_time;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

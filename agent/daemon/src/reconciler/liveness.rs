@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use blixard_core::types::{ExitCause, Failover, InstanceId, NodeName, RestartPolicy};
-use blixard_core::unit::{Observed, UnitPhase};
 use blixard_host::health::{Suppressed, Verdicts};
 use blixard_host::systemd::Units;
+use blixard_model::types::{ExitCause, Failover, InstanceId, NodeName, RestartPolicy};
+use blixard_model::unit::{Observed, UnitPhase};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::sync::watch;

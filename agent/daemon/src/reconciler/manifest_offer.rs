@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::command::{CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
-use blixard_core::manifest::{Manifest, ManifestError};
 use blixard_core::state::MAX_LISTED_MANIFESTS;
-use blixard_core::types::{Hash, Level};
-use blixard_core::{limits, untrusted};
 use blixard_host::fence;
+use blixard_model::command::{CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
+use blixard_model::manifest::{Manifest, ManifestError};
+use blixard_model::types::{Hash, Level};
+use blixard_model::{limits, untrusted};
 use blixard_proto::api::{Freshness, ListManifestsReply, ListManifestsRequest, Problem, RollbackQuery};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::{input, memory};

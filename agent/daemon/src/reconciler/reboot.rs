@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use blixard_core::reconcile::should_reboot;
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
-use blixard_core::unit::Observed;
+use blixard_model::types::NodeId;
+use blixard_model::unit::Observed;
 
 use crate::volume_jobs::JobDir;
 

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::Command;
-use blixard_core::migration::{self, Step};
 use blixard_core::reconcile;
-use blixard_core::replication::{self, CONTINUITY_SINCE, CopyReport, Order};
 use blixard_core::state::State;
-use blixard_core::types::{Attempt, Hash, InstanceId};
-use blixard_host::relay::{self, OrdersFile, Request, Status};
+use blixard_host::relay::{self, OrdersFile, ReplicationStatus, Request};
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::volumes::VolumeDir;
+use blixard_model::command::Command;
+use blixard_model::migration::{self, Step};
+use blixard_model::replication::{self, CONTINUITY_SINCE, CopyReport, Order};
+use blixard_model::types::{Attempt, Hash, InstanceId};
 use blixard_sys::{boot_time, error_chain};
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -185,7 +185,7 @@ impl RelayLink {
 }
 
 /// Returns what the relay's status means for the cluster, which may be newer than the relay, or below its feature level.
-fn copy_report(order: &Order, status: Status, has_continuity: bool) -> Option<(Attempt, CopyReport)> {
+fn copy_report(order: &Order, status: ReplicationStatus, has_continuity: bool) -> Option<(Attempt, CopyReport)> {
     match (order, status.report) {
         // The successor gets its copy only once the previous standby is dropped.
         (Order::Primary(order), _) if order.successor.is_some() && !status.serves_successors => {

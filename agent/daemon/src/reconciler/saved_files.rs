@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::{Command, SavedFiles};
-use blixard_core::types::{InstanceId, Level};
-use blixard_core::unit::{Observed, UnitPhase};
 use blixard_host::systemd::Units;
+use blixard_model::command::{Command, SavedFiles};
+use blixard_model::types::{InstanceId, Level};
+use blixard_model::unit::{Observed, UnitPhase};
 
 /// Interval between checks for new saves.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::state::{Shutdown, ShutdownPhase, State};
-use blixard_core::types::{Hash, NodeId};
-use blixard_core::unit::VmUnit;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::systemd::Units;
+use blixard_model::types::{Hash, NodeId};
+use blixard_model::unit::VmUnit;
 use blixard_sys::error_chain;
 
 /// The time between the order and the power-off. The servers must keep their quorum until every host has the order.

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use blixard_core::reconcile::{KnownAttempts, UnitAction, UnitChange};
+use blixard_core::reconcile::{KnownAttempts, UnitAction};
 use blixard_core::state::State;
-use blixard_core::types::{Failover, InstanceId, NodeId, Priority};
-use blixard_core::unit::{Observed, UnitPhase};
+use blixard_model::types::{Failover, InstanceId, NodeId, Priority};
+use blixard_model::unit::{Observed, UnitChange, UnitPhase};
 
 /// The longest time for which one VM holds back those with a lower priority.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -93,8 +93,8 @@ fn started(action: &UnitAction) -> Option<&InstanceId> {
 #[cfg(test)]
 mod tests {
     use blixard_core::reconcile::Reason;
-    use blixard_core::types::NodeEpoch;
-    use blixard_core::unit::VmUnit;
+    use blixard_model::types::NodeEpoch;
+    use blixard_model::unit::VmUnit;
 
     use super::*;
 

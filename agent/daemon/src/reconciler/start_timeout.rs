@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{ExitCause, InstanceId};
-use blixard_core::unit::{Observed, SLOW_START, VmUnit};
 use blixard_host::systemd::Units;
+use blixard_model::types::{ExitCause, InstanceId};
+use blixard_model::unit::{Observed, SLOW_START, VmUnit};
 
 /// Interval between repeated kills while the guest is still running.
 const KILL_INTERVAL: Duration = Duration::from_secs(10);
@@ -89,7 +89,7 @@ impl StartTimers {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::unit::{ObservedVm, UnitPhase};
+    use blixard_model::unit::{ObservedVm, UnitPhase};
 
     use super::*;
 

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use blixard_core::reconcile::{Reason, UnitAction, UnitChange};
-use blixard_core::service::StopDelay;
-use blixard_core::types::InstanceId;
-use blixard_core::unit::{Observed, UnitPhase};
+use blixard_core::reconcile::{Reason, UnitAction};
+use blixard_model::service::StopDelay;
+use blixard_model::types::InstanceId;
+use blixard_model::unit::{Observed, UnitChange, UnitPhase};
 
 /// How long a stop waits for hosts to report that the replica has left. Such a host loses requests from then on, so this
 /// must outlast an overload, an election or a restart of its network service.
@@ -75,7 +75,7 @@ fn interrupted(action: &UnitAction) -> Option<&InstanceId> {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::unit::ObservedVm;
+    use blixard_model::unit::ObservedVm;
 
     use super::*;
 

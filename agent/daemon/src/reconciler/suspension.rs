@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use blixard_cluster::server::{Handle, now};
-use blixard_core::command::Command;
-use blixard_core::fence::{Suspension, SuspensionPolicy};
 use blixard_core::state::State;
-use blixard_core::types::BootTime;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::{fence, relay};
+use blixard_model::command::Command;
+use blixard_model::fence::{Suspension, SuspensionPolicy};
+use blixard_model::types::BootTime;
 use blixard_proto::api as proto;
 use blixard_sys::{boot_time, error_chain};
 use tokio::sync::watch;

@@ -2,8 +2,8 @@
 //! cluster reaches that level.
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::Command;
-use blixard_core::types::Level;
+use blixard_model::command::Command;
+use blixard_model::types::Level;
 
 /// Waits for the level, counts the earlier probes, and proposes this agent's probe.
 pub async fn run(handle: &Handle) {

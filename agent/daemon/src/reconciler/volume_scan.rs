@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use blixard_core::command::VolumeDirectory;
 use blixard_host::systemd::{Units, UnitsError};
+use blixard_model::command::VolumeDirectory;
 
 use crate::disk_task::DiskTask;
 

@@ -3,12 +3,11 @@
 //! The detailed files are in the run directory, so they outlive the agent without wearing the disk. The coarse ones are
 //! computed from them, and outlive a reboot.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, io};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_proto::api::{UsageRange, UsageSample};
 
 use super::ring::Ring;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::{HostUsage, Pressure, Usage};
+use blixard_model::types::InstanceId;
+use blixard_model::unit::{HostUsage, Pressure, Usage};
 use blixard_proto::api::UsageSample;
 
 use super::history::{DETAILED, Source};
@@ -105,7 +105,7 @@ fn sample(before: &Reading, after: &Reading, last: &UsageSample, at: u64) -> Usa
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::unit::DiskIo;
+    use blixard_model::unit::DiskIo;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::AuditAction;
 use blixard_host::run_dir;
+use blixard_model::command::AuditAction;
 use blixard_proto::api::VolumeJob;
 use blixard_sys::{durable, error_chain};
 use serde::{Deserialize, Serialize};

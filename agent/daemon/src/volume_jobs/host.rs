@@ -1,6 +1,6 @@
 //! Chooses the host of a job for an instance whose own host cannot run it.
 
-use blixard_core::types::Availability;
+use blixard_model::types::Availability;
 use blixard_proto::api as proto;
 
 /// Returns the host that has responded, which may be the only one with the backups. For a witness, returns the reachable

@@ -2,7 +2,7 @@
 //! they never keep anything from being placed.
 
 use blixard_core::state::State;
-use blixard_core::types::{NodeId, StorePath};
+use blixard_model::types::{NodeId, StorePath};
 use blixard_proto::api::TrialSystem;
 use blixard_proto::state::JobState;
 

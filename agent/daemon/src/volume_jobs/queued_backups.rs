@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::types::NodeId;
 use blixard_proto::state::JobState;
 
 use crate::volume_jobs::{JobDir, JobId, ObservedJob};

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::types::{NodeName, StorePath};
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::run_dir::{FileError, RunDir};
 use blixard_host::systemd::Units;
@@ -13,6 +12,7 @@ use blixard_host::trial::TrialName;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::progress::Cancelled;
+use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::{ErrorText, boot_time, error_chain};
@@ -217,7 +217,7 @@ fn record_leftovers(jobs: &JobDir, volumes: &VolumeDir, host: &NodeName) -> Resu
     ];
     for (operation, instances) in interrupted {
         for instance in instances {
-            if busy_instances.contains(&instance.to_string()) || volumes.claim(&instance).is_err() {
+            if busy_instances.contains(&instance.to_string()) || volumes.lock_instance(&instance).is_err() {
                 continue;
             }
             let id = JobId::random();

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::sync::{LazyLock, OnceLock};
 
 use axum::response::{IntoResponse as _, Response};
-use blixard_core::types::Hash;
+use blixard_model::types::Hash;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, header};

@@ -11,7 +11,7 @@ use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Response};
 use blixard_cluster::pki::random;
 use blixard_cluster::server::now;
-use blixard_core::types::Hash;
+use blixard_model::types::Hash;
 use blixard_proto::api::AttachRequest;
 use serde::Deserialize;
 use tokio::sync::mpsc;

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use axum::extract::Query;
 use axum::response::{IntoResponse as _, Response};
-use blixard_core::types::Hash;
+use blixard_model::types::Hash;
 use data_encoding::BASE64;
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;

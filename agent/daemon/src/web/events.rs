@@ -1,6 +1,6 @@
 //! Events as sentences. They are made from the API's fields, so they also cover the events of an older server.
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use serde::Serialize;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::{Path, Query};
 use axum::response::Response;
 use axum::{Extension, Json};
-use blixard_core::types::{InstanceId, NodeName};
+use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api::{self as proto, UsageRange, UsageSample};
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::extract::Path;
 use axum::{Extension, Json};
-use blixard_core::types::InstanceId;
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_model::types::InstanceId;
 use blixard_proto::api::{self as proto, OperationPlan};
 use blixard_proto::client::is_unsupported_job;
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation};

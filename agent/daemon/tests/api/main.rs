@@ -1,7 +1,7 @@
 //! Tests the API over its Unix socket: responses and error codes.
 
-use blixard_core::limits;
 use blixard_daemon::agent::Control;
+use blixard_model::limits;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, manifest, runner, wait_for};
 use tokio_stream::StreamExt as _;

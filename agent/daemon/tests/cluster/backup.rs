@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use blixard_core::types::Level;
 use blixard_daemon::agent::recovery;
+use blixard_model::types::Level;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Api, Host, manifest, runner};
 

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use blixard_core::types::Level;
 use blixard_daemon::agent::recovery;
 use blixard_host::inventory::MachineId;
+use blixard_model::types::Level;
 use blixard_testkit::agents::{FakeUnits, Host, manifest};
 
 use super::removal::{remove, wait_until_unreachable};

@@ -1,6 +1,6 @@
 //! Draining nodes and moving instances.
 
-use blixard_core::unit::UnitPhase;
+use blixard_model::unit::UnitPhase;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Api, Host, manifest, runner};
 

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use blixard_cluster::wal::Wal;
-use blixard_core::command::{self, Command, Entry};
-use blixard_core::format;
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Hash, Level};
 use blixard_daemon::agent::Control;
+use blixard_model::command::{self, Command, Entry};
+use blixard_model::format;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Hash, Level};
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 

@@ -2,11 +2,11 @@
 
 use blixard_cluster::server::now;
 use blixard_cluster::wal::{Replay, Wal};
-use blixard_core::command::{Command, Entry, ManifestOrigin};
 use blixard_core::driver::LogStore as _;
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Level, Timestamp};
 use blixard_daemon::agent::AgentOptions;
+use blixard_model::command::{Command, Entry, ManifestOrigin};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Level, Timestamp};
 use blixard_proto::api::{ManifestRequest, Node, StatusReply, StatusRequest, Upgrade};
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use raft::eraftpb::{self, HardState};
@@ -167,7 +167,7 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     for _ in 0..2 {
         let stopped = alpha.start().wait_for_exit().await.unwrap_err();
         assert!(stopped.contains(&format!("cannot decode log entry {}", last + 1)), "{stopped}");
-        assert!(stopped.contains(blixard_core::NEWER_AGENT_HINT), "{stopped}");
+        assert!(stopped.contains(blixard_model::NEWER_AGENT_HINT), "{stopped}");
     }
     assert_eq!(alpha.units.state().requests, Vec::<String>::new());
     // With the unreadable entry replaced by an empty one, the next entry is applied.

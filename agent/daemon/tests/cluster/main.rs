@@ -34,7 +34,7 @@ mod vms;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_core::unit::UnitPhase;
+use blixard_model::unit::UnitPhase;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host, wait_for};
 use tonic::Code;

@@ -1,9 +1,9 @@
 //! A host's own manifest: offered at start and on reload, and left pending if it is outdated.
 
-use blixard_core::manifest::Manifest;
 use blixard_core::state::MAX_LISTED_MANIFESTS;
-use blixard_core::types::Level;
 use blixard_daemon::agent::Control;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::Level;
 use blixard_proto::api::{AcceptManifestRequest, ListManifestsRequest, RollBackManifestRequest, StatusReply};
 use blixard_testkit::agents::{Agent, Host, manifest, manifest_of, wait_for};
 

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use blixard_core::types::Level;
+use blixard_model::types::Level;
 use blixard_proto::api::StatusReply;
 use blixard_testkit::agents::{Host, free_address};
 

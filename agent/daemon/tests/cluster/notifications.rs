@@ -1,7 +1,7 @@
 //! The notifications about crashes and failed tasks, from a unit's exit to the target.
 
-use blixard_core::types::{Exit, ExitCause};
-use blixard_core::unit::{CrashLoop, ExitRecord};
+use blixard_model::types::{Exit, ExitCause};
+use blixard_model::unit::{CrashLoop, ExitRecord};
 use blixard_proto::api::SetVmRunningRequest;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 

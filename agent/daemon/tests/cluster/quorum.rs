@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use blixard_core::unit::{ObservedVm, UnitPhase};
 use blixard_daemon::agent::AgentOptions;
+use blixard_model::unit::{ObservedVm, UnitPhase};
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use tokio::task::JoinHandle;

@@ -1,9 +1,9 @@
 //! Recovery from the data of one host after a permanent loss of quorum.
 
-use blixard_core::types::Level;
-use blixard_core::unit::{ObservedVm, UnitPhase};
 use blixard_daemon::agent::boot;
 use blixard_daemon::agent::recovery::{self, RecoveryError};
+use blixard_model::types::Level;
+use blixard_model::unit::{ObservedVm, UnitPhase};
 use blixard_testkit::agents::{Agent, Api, Host, manifest, wait_for};
 
 use super::removal::remove;

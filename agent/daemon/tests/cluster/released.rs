@@ -9,15 +9,8 @@ use std::process::Command as Process;
 
 use blixard_cluster::store::{Loaded, Store, read_backup};
 use blixard_cluster::wal::{Replay, Wal};
-use blixard_core::command::{Command, Entry, TaskPhase};
 use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
-use blixard_core::manifest::Manifest;
-use blixard_core::replication::CopyState;
 use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Table};
-use blixard_core::types::{
-    BootTime, Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName,
-};
-use blixard_core::unit::VmUnit;
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Enrollment;
 use blixard_daemon::volume_jobs::{JobDir, JobId, StopRequest};
@@ -27,6 +20,13 @@ use blixard_host::run_dir::{self, InstalledVm, RunDir};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::progress::Progress;
+use blixard_model::command::{Command, Entry, TaskPhase};
+use blixard_model::manifest::Manifest;
+use blixard_model::replication::CopyState;
+use blixard_model::types::{
+    BootTime, Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName,
+};
+use blixard_model::unit::VmUnit;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_testkit::agents::Host;
 use prost::Message as _;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::unit::Usage;
+use blixard_model::unit::Usage;
 use blixard_proto::api::{MeasureReply, MeasureRequest, SetInstancePausedRequest};
 use blixard_testkit::agents::{Api, Host, manifest};
 use tonic::{Code, Status};

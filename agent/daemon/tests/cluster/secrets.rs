@@ -1,7 +1,7 @@
 //! Online rotation of the cluster secret.
 
-use blixard_core::types::Level;
 use blixard_daemon::agent::recovery;
+use blixard_model::types::Level;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host};
 use tonic::Code;

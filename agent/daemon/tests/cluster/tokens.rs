@@ -1,7 +1,7 @@
 //! Hosts that join with a token.
 
 use blixard_cluster::pki::JoinToken;
-use blixard_core::types::Timestamp;
+use blixard_model::types::Timestamp;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host};
 

@@ -1,7 +1,7 @@
 //! The cluster status reflects the state of systemd units.
 
-use blixard_core::types::Exit;
-use blixard_core::unit::UnitPhase;
+use blixard_model::types::Exit;
+use blixard_model::unit::UnitPhase;
 use blixard_proto::api::{ListTasksRequest, RunTaskRequest, StatusReply, Task};
 use blixard_testkit::agents::{Api, Host, manifest, wait_for};
 
@@ -96,7 +96,7 @@ async fn a_crash_loop_is_a_problem_while_the_guest_is_up() {
     apply(&agent, manifest(&[("web", "")])).await.unwrap();
     wait_for_running(&agent, 1).await;
     for (exits, is_reported) in [(3, true), (2, false)] {
-        let crash_loop = blixard_core::unit::CrashLoop { exits, backoff_seconds: 0 };
+        let crash_loop = blixard_model::unit::CrashLoop { exits, backoff_seconds: 0 };
         hosts[0].units.change(|held| held.observed.crash_loops = [("web-0".parse().unwrap(), crash_loop)].into());
         let matches = |status: &StatusReply| {
             status.problem_details.iter().any(|problem| problem.code == "instance-crash-loop") == is_reported

@@ -1,7 +1,7 @@
 //! VMs created through the API, alongside those that a manifest declares.
 
-use blixard_core::types::Exit;
 use blixard_daemon::agent::Control;
+use blixard_model::types::Exit;
 use blixard_proto::api::{
     Presence, PutVmRequest, RemoveVmRequest, RestartInstanceRequest, SetVmRunningRequest, StatusReply,
     TransferLeaderRequest,

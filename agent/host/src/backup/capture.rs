@@ -22,7 +22,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use super::error::OperationError;
-use super::guest::{Guest, RunState};
+use super::guest::{GuestControl, RunState};
 use crate::files::anonymous_file;
 use crate::files::pinned::Pinned;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
@@ -43,7 +43,7 @@ pub enum Purpose {
 
 /// Dropping a capture resumes the guest and cleans up in QEMU.
 pub struct Capture<'a> {
-    guest: &'a dyn Guest,
+    guest: &'a dyn GuestControl,
     files: BTreeMap<String, File>,
     /// The files that nothing may write to until the capture is finished, with their last change.
     frozen: BTreeMap<String, Option<(i64, i64, u64)>>,
@@ -65,7 +65,7 @@ pub struct Capture<'a> {
 pub fn open_images(
     directory: &Path,
     images: &BTreeSet<String>,
-    guest: &dyn Guest,
+    guest: &dyn GuestControl,
 ) -> Result<BTreeMap<String, File>, OperationError> {
     let open = |image: &String| {
         let path = directory.join(image);
@@ -91,7 +91,7 @@ impl<'a> Capture<'a> {
     pub fn take(
         directory: &Path,
         files: BTreeMap<String, File>,
-        guest: &'a dyn Guest,
+        guest: &'a dyn GuestControl,
         purpose: Purpose,
         tracking: Option<&Tracking>,
         progress: &Progress,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::types::{ClusterId, Generation, InstanceId, NodeName, StorePath, Timestamp};
+use blixard_model::types::{ClusterId, Generation, InstanceId, NodeName, StorePath, Timestamp};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 

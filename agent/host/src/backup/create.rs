@@ -23,7 +23,7 @@ pub struct BackupOptions<'a> {
 }
 
 impl Operation<'_> {
-    /// Gets a target ready for [`Self::back_up`], and returns its catalog. Needs no claim.
+    /// Gets a target ready for [`Self::back_up`], and returns its catalog. Needs no lock.
     ///
     /// # Errors
     /// The target cannot be written. If the error has an [`OperationError::obstacle`], a later attempt may succeed.

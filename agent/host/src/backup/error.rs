@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use blixard_core::types::{InstanceId, NodeName};
+use blixard_model::types::{InstanceId, NodeName};
 
 use super::capture::qemu_snapshot::SnapshotError;
 use super::catalog::ChoiceError;

@@ -1,6 +1,6 @@
 //! What a copy needs to know about the guest that uses the volumes, and how it pauses that guest.
 
-use blixard_core::types::{InstanceId, NodeName};
+use blixard_model::types::{InstanceId, NodeName};
 
 use crate::account::{AccountError, AccountIds};
 use crate::fence::processes_of;
@@ -18,7 +18,7 @@ pub enum RunState {
     },
 }
 
-pub trait Guest {
+pub trait GuestControl {
     fn state(&self) -> RunState;
 
     /// Returns whether a quorum confirms that the instance's volumes are those on this host.

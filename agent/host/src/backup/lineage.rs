@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::types::ClusterId;
+use blixard_model::types::ClusterId;
 
 use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
 use super::operation::Operation;

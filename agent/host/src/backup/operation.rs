@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::types::{ClusterId, InstanceId, NodeName, Timestamp};
+use blixard_model::types::{ClusterId, InstanceId, NodeName, Timestamp};
 
 use super::capture::qemu_snapshot::Snapshot;
 use super::capture::{Capture, Purpose, open_images};
 use super::catalog::{BackupMetadata, Entry};
 use super::error::OperationError;
-use super::guest::{Guest, RunState};
+use super::guest::{GuestControl, RunState};
 use super::left_out;
 use super::targets::Store;
 use crate::volumes::VolumeDir;
@@ -17,13 +17,13 @@ use crate::volumes::copy::FileDisk;
 use crate::volumes::note::Note;
 use crate::volumes::progress::Progress;
 
-/// An operation on one instance's volumes on this host. One that changes anything needs [`VolumeDir::claim`].
+/// An operation on one instance's volumes on this host. One that changes anything needs [`VolumeDir::lock_instance`].
 #[derive(Clone, Copy)]
 pub struct Operation<'a> {
     pub volumes: &'a VolumeDir,
     pub node: &'a NodeName,
     pub instance: &'a InstanceId,
-    pub guest: &'a dyn Guest,
+    pub guest: &'a dyn GuestControl,
     pub progress: &'a Progress,
     /// The wall clock, which only names things.
     pub now: Timestamp,

@@ -17,7 +17,7 @@ use crate::volumes::note::VolumeId;
 use crate::volumes::progress::Step;
 
 impl Operation<'_> {
-    /// Removes all but the latest `keep` good backups, and returns how many that were. Needs no claim.
+    /// Removes all but the latest `keep` good backups, and returns how many that were. Needs no lock.
     ///
     /// # Errors
     /// Some surplus remains. If the error has an [`OperationError::obstacle`], a later attempt may succeed.

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 
-use blixard_core::types::{InstanceId, NodeName, Timestamp};
+use blixard_model::types::{InstanceId, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{BackupMetadata, Entry};

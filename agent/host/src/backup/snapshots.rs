@@ -1,6 +1,6 @@
 //! Snapshots: copies of an instance's volumes on their own file system. They are restored like backups.
 
-use blixard_core::types::StorePath;
+use blixard_model::types::StorePath;
 
 use super::capture::Purpose;
 use super::catalog::{Backup, BackupMetadata, Catalog};

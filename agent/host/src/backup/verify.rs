@@ -56,7 +56,7 @@ impl Operation<'_> {
         store.deduplicates() && history.read_since_damage.get(&location).map_or(is_suspect, |read| !read.contains(name))
     }
 
-    /// Reads backups in full, and returns them with their damage. Needs no claim, so a backup can run meanwhile.
+    /// Reads backups in full, and returns them with their damage. Needs no lock, so a backup can run meanwhile.
     ///
     /// # Errors
     /// The store cannot be read, or has no such backup.

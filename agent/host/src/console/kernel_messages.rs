@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::types::ExitCause;
+use blixard_model::types::ExitCause;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of bytes that are examined per line.

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::ExitCause;
+use blixard_model::types::ExitCause;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
@@ -200,7 +200,7 @@ mod tests {
     use std::sync::{Mutex, mpsc};
     use std::thread;
 
-    use blixard_core::types::Generation;
+    use blixard_model::types::Generation;
 
     use super::*;
     use crate::run_dir::RunDir;

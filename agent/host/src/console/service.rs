@@ -274,7 +274,7 @@ mod tests {
     use std::sync::mpsc::{self, Receiver};
     use std::thread;
 
-    use blixard_core::types::{ExitCause, Generation};
+    use blixard_model::types::{ExitCause, Generation};
 
     use super::*;
     use crate::console::monitor::ObservedExit;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use blixard_core::fence::SuspendedInstances;
-use blixard_core::types::InstanceId;
+use blixard_model::fence::SuspendedInstances;
+use blixard_model::types::InstanceId;
 use rustix::io::Errno;
 
 use super::slice::{self, Slice, cgroup_root};

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use blixard_core::fence::{Action, Fence, FenceRefusal, FenceReply, FenceRequest, SliceState, Unable};
-use blixard_core::types::{BootTime, LeaseTerms, Nonce};
+use blixard_model::fence::{Action, Fence, FenceRefusal, FenceReply, FenceRequest, SliceState, Unable};
+use blixard_model::types::{BootTime, LeaseTerms, Nonce};
 use rustix::process::Pid;
 use rustix::rand::{GetRandomFlags, getrandom};
 

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-use blixard_core::fence::{CgroupState, Unable};
-use blixard_core::types::InstanceId;
+use blixard_model::fence::{CgroupState, Unable};
+use blixard_model::types::InstanceId;
 use rustix::process::Pid;
 
 use super::freezer;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use blixard_core::fence::{FenceReply, FenceRequest};
-use blixard_core::types::BootTime;
+use blixard_model::fence::{FenceReply, FenceRequest};
+use blixard_model::types::BootTime;
 use blixard_sys::ignore_missing;
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;

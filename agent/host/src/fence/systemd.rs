@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-use blixard_core::types::BootTime;
+use blixard_model::types::BootTime;
 use rustix::io::ioctl_fionbio;
 use sd_notify::NotifyState;
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, spawn};
 use std::time::{Duration, Instant};
 
-use blixard_core::fence::{FenceStatus, MAX_ALLOWED, Stage};
-use blixard_core::types::{Generation, InstanceId, LeaseTerms, NodeEpoch, Nonce};
+use blixard_model::fence::{FenceStatus, MAX_ALLOWED, Stage};
+use blixard_model::types::{Generation, InstanceId, LeaseTerms, NodeEpoch, Nonce};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketType, connect, recv, send, socket};
 use rustix::process::{Pid, getpid};
 

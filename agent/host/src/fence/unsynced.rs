@@ -7,7 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{Failover, InstanceId};
+use blixard_model::types::{Failover, InstanceId};
 use serde::Serialize;
 
 use crate::files::names_in;

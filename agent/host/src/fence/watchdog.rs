@@ -11,7 +11,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::fence::Unable;
+use blixard_model::fence::Unable;
 use rustix::fs::OFlags;
 use rustix::ioctl::{Getter, Opcode, Updater, ioctl, opcode};
 

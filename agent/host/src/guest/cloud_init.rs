@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{self, Cursor, Write as _};
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_core::unit::VmUnit;
+use blixard_model::limits;
+use blixard_model::unit::VmUnit;
 use blixard_sys::input;
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions};
 use serde_json::{Value, json};
@@ -118,7 +118,7 @@ fn format(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::unit::UnitAddresses;
+    use blixard_model::unit::UnitAddresses;
     use blixard_sys::error_chain;
 
     use super::*;

@@ -9,8 +9,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_core::unit::VmUnit;
+use blixard_model::limits;
+use blixard_model::unit::VmUnit;
 use blixard_sys::input;
 use data_encoding::BASE64;
 
@@ -79,7 +79,7 @@ pub fn install(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), Credentials
 mod tests {
     use std::fs;
 
-    use blixard_core::unit::UnitAddresses;
+    use blixard_model::unit::UnitAddresses;
 
     use super::*;
     use crate::launcher::tests::unit;

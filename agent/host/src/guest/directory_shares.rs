@@ -14,7 +14,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use rustix::fs::{Access, CWD, Mode, OFlags, ResolveFlags};
 use rustix::process::WaitOptions;
 

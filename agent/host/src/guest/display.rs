@@ -3,8 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::VmUnit;
+use blixard_model::types::InstanceId;
+use blixard_model::unit::VmUnit;
 use tokio::net::UnixStream;
 
 use super::exec::GuestStream;

@@ -6,8 +6,8 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use blixard_core::types::Hash;
-use blixard_core::unit::GuestAccess;
+use blixard_model::types::Hash;
+use blixard_model::unit::GuestAccess;
 use blixard_sys::program::{self, Keep};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 
 use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};

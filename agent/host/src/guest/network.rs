@@ -6,14 +6,14 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::{GuestAccess, VmUnit};
+use blixard_model::types::InstanceId;
+use blixard_model::unit::{GuestAccess, VmUnit};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::TcpStream;
 
 use crate::guest::exec::GuestStream;
-use crate::net::facts::{guests, links};
-use crate::net::link::link_local_address;
+use crate::net::guests;
+use crate::net::link::{self, link_local_address};
 use crate::run_dir::{InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -73,7 +73,7 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
         vm.ips().into_iter().chain(Runner::of(&vm.runner).static_addresses()).map(|ip| SocketAddr::new(ip, 0));
     // A private network drops all other addresses, so a refused check would wait for them until its timeout.
     let on_lans: Vec<_> =
-        guests::taps(vm).names().iter().filter(|tap| !links::is_private(&format!("{tap}/master"))).cloned().collect();
+        guests::taps(vm).names().iter().filter(|tap| !link::is_private(&format!("{tap}/master"))).cloned().collect();
     assigned.chain(discover_addresses(&on_lans, Path::new(SYS_CLASS_NET))).collect()
 }
 

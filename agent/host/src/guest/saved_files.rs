@@ -6,8 +6,8 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use blixard_core::command::{MAX_SAVED_BYTES, SavedFiles};
-use blixard_core::types::{Generation, Hash};
+use blixard_model::command::{MAX_SAVED_BYTES, SavedFiles};
+use blixard_model::types::{Generation, Hash};
 use rustix::fs::OFlags;
 
 use crate::files::open_file;

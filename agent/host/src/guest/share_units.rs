@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_sys::program::run_tool;
 
 use crate::run_dir::{self, FileError, Raw, RunDir, RunFile};

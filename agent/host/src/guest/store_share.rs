@@ -4,7 +4,7 @@
 //! only the store (see `modules/host/store-share.nix`), so a runner gains nothing that it could not already read. The
 //! launcher starts the socket unit before each start, and systemd starts the daemon when the hypervisor connects.
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 
 use super::share_units::{ShareUnits, ShareUnitsError};
 use crate::run_dir::RunDir;

@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::UsbSelector;
+use blixard_model::types::UsbSelector;
 use serde_json::{Value, json};
 
 use crate::hypervisor::qmp::{Monitor, MonitorError};

@@ -4,7 +4,7 @@ mod yaml;
 
 use std::fmt;
 
-use blixard_core::limits;
+use blixard_model::limits;
 use blixard_sys::input;
 use flate2::read::MultiGzDecoder;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The records that tell the agent about a guest's full or failing disk.
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::DiskFault;
+use blixard_model::types::InstanceId;
+use blixard_model::unit::DiskFault;
 use serde::{Deserialize, Serialize};
 
 use super::notify_agent;

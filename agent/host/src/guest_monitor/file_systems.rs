@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::notify_agent;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use blixard_core::unit::DiskIo;
+use blixard_model::unit::DiskIo;
 use rustix::process::Pid;
 use serde_json::json;
 
@@ -44,7 +44,7 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
         && let Some(control) = wait_for_qemu(installed, main)
     {
         let ids = AccountIds::lookup(&installed.account, Some(KVM_GROUP));
-        let mut guest = Guest::new(run_dir, installed);
+        let mut guest = MonitoredGuest::new(run_dir, installed);
         if let Some(ids) = guest.log.check(Step::SwitchUser, ids.and_then(|ids| ids.join_groups().map(|()| ids))) {
             let access = Access { ids, control };
             for round in (0..).take_while(|_| processes_of(id).contains(&main)) {
@@ -100,7 +100,7 @@ struct Facts {
     counters: Option<DiskIo>,
 }
 
-struct Guest<'a> {
+struct MonitoredGuest<'a> {
     run_dir: &'a RunDir,
     installed: &'a InstalledVm,
     log: StepLog,
@@ -111,7 +111,7 @@ struct Guest<'a> {
     freeze: Option<FreezeWatch>,
 }
 
-impl<'a> Guest<'a> {
+impl<'a> MonitoredGuest<'a> {
     fn new(run_dir: &'a RunDir, installed: &'a InstalledVm) -> Self {
         Self {
             run_dir,
@@ -254,7 +254,7 @@ mod tests {
             json!({ "error": { "desc": "no wake-up" } }),
             json!({ "error": { "desc": "no limits" } }),
         ]);
-        let mut guest = Guest::new(&run_dir, &installed);
+        let mut guest = MonitoredGuest::new(&run_dir, &installed);
         let facts = guest.gather(&mut monitor, 0);
         guest.apply(&mut monitor, &facts);
         let record = run_dir.vm_disk_io(id).read().unwrap().unwrap();

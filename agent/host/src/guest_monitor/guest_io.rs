@@ -1,8 +1,8 @@
 //! Counts and limits a guest's disk IO in QEMU. Unlike the cgroup's IO controller, that works on every file system.
 
-use blixard_core::manifest::DiskLimits;
-use blixard_core::types::InstanceId;
-use blixard_core::unit::DiskIo;
+use blixard_model::manifest::DiskLimits;
+use blixard_model::types::InstanceId;
+use blixard_model::unit::DiskIo;
 use blixard_sys::boot_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

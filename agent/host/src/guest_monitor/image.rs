@@ -4,8 +4,8 @@
 use std::fs::File;
 use std::path::Path;
 
-use blixard_core::limits;
-use blixard_core::types::{InstanceId, UsbSelector};
+use blixard_model::limits;
+use blixard_model::types::{InstanceId, UsbSelector};
 use blixard_sys::input;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

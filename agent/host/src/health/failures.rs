@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use blixard_core::types::{BootTime, CheckTiming};
+use blixard_model::types::{BootTime, CheckTiming};
 use serde::{Deserialize, Serialize};
 
 /// How long a guest may fail its check if it declares no threshold.
@@ -82,19 +82,19 @@ mod tests {
 
     /// A guest that responds after `delay` seconds.
     #[derive(Clone, Copy)]
-    struct Guest {
+    struct SlowGuest {
         delay: u64,
         passes: bool,
     }
 
-    const FAILING: Guest = Guest { delay: 0, passes: false };
+    const FAILING: SlowGuest = SlowGuest { delay: 0, passes: false };
 
-    const fn passing_after(delay: u64) -> Guest {
-        Guest { delay, passes: true }
+    const fn passing_after(delay: u64) -> SlowGuest {
+        SlowGuest { delay, passes: true }
     }
 
     /// Returns the second at which a guest is restarted. The agent restarts after every `agent_lifetime` seconds.
-    fn restarted_at(timing: CheckTiming, Guest { delay, passes }: Guest, agent_lifetime: u64) -> Option<u64> {
+    fn restarted_at(timing: CheckTiming, SlowGuest { delay, passes }: SlowGuest, agent_lifetime: u64) -> Option<u64> {
         let at = |second| BootTime(1).after(Duration::from_secs(second));
         let mut failures = Failures::default();
         let mut now = 0;

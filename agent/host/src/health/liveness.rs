@@ -8,9 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::reconcile::CheckTarget;
-use blixard_core::types::{BootTime, InstanceId};
-use blixard_core::unit::GuestAccess;
+use blixard_model::health::CheckTarget;
+use blixard_model::types::{BootTime, InstanceId};
+use blixard_model::unit::GuestAccess;
 use blixard_sys::boot_time;
 use tokio::sync::{Notify, watch};
 
@@ -50,7 +50,7 @@ pub struct Verdicts {
 
 /// What is known about one run of a guest.
 #[derive(Clone, Default)]
-struct Status {
+struct RunStatus {
     has_passed: bool,
     /// When this agent last saw the check pass.
     passed_at: BootTime,
@@ -61,8 +61,8 @@ struct Status {
     obstacle: Option<Suppressed>,
 }
 
-struct Guest {
-    probe: Probe<Status>,
+struct CheckedGuest {
+    probe: Probe<RunStatus>,
     /// The numbers of failures at which the guest was declared dead for the first time and for the last time.
     killed_at: Option<(u32, u32)>,
 }
@@ -70,7 +70,7 @@ struct Guest {
 /// The liveness checks of this host's guests.
 pub struct LivenessChecks {
     find: FindGuest,
-    guests: BTreeMap<InstanceId, Guest>,
+    guests: BTreeMap<InstanceId, CheckedGuest>,
     /// The last time at which all guests were failing.
     all_failing_at: BootTime,
     /// Makes the passing guests run their checks now, which shows whether the network works.
@@ -101,7 +101,7 @@ impl LivenessChecks {
                 let recheck = Arc::clone(&self.recheck);
                 let changes = self.changes.clone();
                 let task = tokio::spawn(watch_liveness(target.clone(), find, status_tx, recheck, changes));
-                Guest { probe: Probe { target, status, task: task.abort_handle() }, killed_at: None }
+                CheckedGuest { probe: Probe { target, status, task: task.abort_handle() }, killed_at: None }
             });
         }
     }
@@ -112,7 +112,7 @@ impl LivenessChecks {
     }
 
     fn verdicts_at(&mut self, now: BootTime) -> Verdicts {
-        let statuses: Vec<Status> = self.guests.values().map(|guest| guest.probe.status.borrow().clone()).collect();
+        let statuses: Vec<RunStatus> = self.guests.values().map(|guest| guest.probe.status.borrow().clone()).collect();
         let witnesses = || statuses.iter().filter(|status| status.has_passed && status.obstacle.is_none());
         let is_alone = witnesses().count() == 1;
         if witnesses().count() > 1 && witnesses().all(|status| status.failures.count > 0) {
@@ -150,7 +150,7 @@ impl LivenessChecks {
     }
 }
 
-impl Status {
+impl RunStatus {
     fn is_overdue(&self, target: &CheckTarget) -> bool {
         if self.has_passed {
             self.failures.is_overdue(target.timing, BootTime(0))
@@ -161,18 +161,18 @@ impl Status {
 }
 
 /// Returns what earlier agents knew about this run of the guest. The launcher removes both files at each start.
-fn saved_status(target: &CheckTarget, access: &GuestAccess) -> Status {
+fn saved_status(target: &CheckTarget, access: &GuestAccess) -> RunStatus {
     let has_passed = fs::read_to_string(&access.alive).is_ok_and(|passed| passed == target.check.to_string());
     let saved = run_dir::read::<(String, u32, Failures)>(&access.failing).ok().flatten();
     let own = saved.filter(|(check, run, _)| *check == target.check.to_string() && *run == target.run);
-    Status { has_passed, failures: own.map(|(.., failures)| failures).unwrap_or_default(), ..Status::default() }
+    RunStatus { has_passed, failures: own.map(|(.., failures)| failures).unwrap_or_default(), ..RunStatus::default() }
 }
 
 /// Checks a guest until the task is aborted.
 async fn watch_liveness(
     target: CheckTarget,
     find: impl Fn() -> GuestAccess,
-    status_tx: watch::Sender<Status>,
+    status_tx: watch::Sender<RunStatus>,
     recheck: Arc<Notify>,
     changes: watch::Sender<u64>,
 ) {
@@ -215,10 +215,10 @@ async fn watch_liveness(
                 let _ = fs::write(&files.alive, &text);
             }
             let failures = Failures::after_success(began.until(now));
-            status = Status { has_passed: true, passed_at: now, failures, ..Status::default() };
+            status = RunStatus { has_passed: true, passed_at: now, failures, ..RunStatus::default() };
         }
         status_tx.send_replace(status.clone());
-        let is_failing = |status: &Status| status.has_passed && status.failures.count > 0;
+        let is_failing = |status: &RunStatus| status.has_passed && status.failures.count > 0;
         if status.is_overdue(&target) || before.is_overdue(&target) || is_failing(&status) != is_failing(&before) {
             changes.send_modify(|count| *count += 1);
         }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::InstancePhase;
-use blixard_core::types::{CheckTiming, HealthCheck};
-use blixard_core::unit::{SLOW_START, Unready};
+use blixard_model::command::InstancePhase;
+use blixard_model::types::{CheckTiming, HealthCheck};
+use blixard_model::unit::{SLOW_START, Unready};
 
 use super::CheckError;
 

@@ -11,8 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use blixard_core::limits;
-use blixard_core::untrusted::abbreviate;
+use blixard_model::limits;
+use blixard_model::untrusted::abbreviate;
 use data_encoding::BASE64;
 use ring::rand::{SystemRandom, generate};
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -228,13 +228,13 @@ impl GuestAgent {
     pub fn command_exit(&mut self, pid: i64) -> Result<Option<CommandExit>, GuestAgentError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "kebab-case")]
-        struct Status {
+        struct ExecStatus {
             exited: bool,
             exitcode: Option<i32>,
             signal: Option<u8>,
             err_data: Option<String>,
         }
-        let found: Status = self.execute("guest-exec-status", &json!({ "pid": pid }))?;
+        let found: ExecStatus = self.execute("guest-exec-status", &json!({ "pid": pid }))?;
         if !found.exited {
             return Ok(None);
         }

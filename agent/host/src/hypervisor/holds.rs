@@ -17,7 +17,7 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 pub(crate) use connection::Connection;
 use serde_json::json;
 

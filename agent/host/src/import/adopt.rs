@@ -9,7 +9,7 @@ pub mod unit;
 use std::io;
 use std::path::PathBuf;
 
-use blixard_core::types::{MAX_VM_NAME, VmName};
+use blixard_model::types::{MAX_VM_NAME, VmName};
 
 use super::SourceError;
 use crate::account::AccountError;

@@ -17,7 +17,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use blixard_core::untrusted::abbreviate_lines;
+use blixard_model::untrusted::abbreviate_lines;
 use blixard_sys::{durable, error_chain};
 use rustix::fs::{AtFlags, CWD, linkat};
 

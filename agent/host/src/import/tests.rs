@@ -20,7 +20,7 @@ const MIB: u64 = 1 << 20;
 struct Host {
     dir: tempfile::TempDir,
     volumes: VolumeDir,
-    /// Each import uses a new instance, because another test's child process may briefly inherit a claim.
+    /// Each import uses a new instance, because another test's child process may briefly inherit a lock.
     imports: Cell<u16>,
 }
 

@@ -1,6 +1,6 @@
 //! The CPU's model and x86-64 level, which decide where a guest can migrate.
 
-use blixard_core::migration::HostCpu;
+use blixard_model::migration::HostCpu;
 
 /// The fields of /proc/cpuinfo that identify a model, on x86 and on Arm.
 const MODEL_FIELDS: [&str; 5] = ["vendor_id", "cpu family", "model", "CPU implementer", "CPU part"];

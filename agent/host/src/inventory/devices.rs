@@ -107,7 +107,7 @@ fn value(device: &Path, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::host_firewall::calls_netfilter;
+    use crate::net::link::calls_netfilter;
 
     #[test]
     fn only_active_watchdogs_that_fire_in_time_are_listed() {

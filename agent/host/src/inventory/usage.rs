@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use blixard_core::unit::{DiskIo, HostUsage, Pressure};
+use blixard_model::unit::{DiskIo, HostUsage, Pressure};
 
 use super::{InventoryError, kib, read_text, stat_disk};
 

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use blixard_core::fence;
-use blixard_core::types::{Failover, InvalidValue, RestartPolicy, TaskId};
-use blixard_core::unit::ExitRecord;
+use blixard_model::fence;
+use blixard_model::types::{Failover, InvalidValue, RestartPolicy, TaskId};
+use blixard_model::unit::ExitRecord;
 
 use super::devices::DeviceError;
 use super::{exit, unit_template};

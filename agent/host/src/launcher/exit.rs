@@ -1,7 +1,7 @@
 //! Parses the exit status that systemd passes to `ExecStopPost=`, and decides whether the instance may start again.
 
-use blixard_core::types::{Exit, Generation, RestartPolicy};
-use blixard_core::unit::ExitRecord;
+use blixard_model::types::{Exit, Generation, RestartPolicy};
+use blixard_model::unit::ExitRecord;
 
 /// The launcher's exit status for a refused start. The unit lists it in `RestartPreventExitStatus=`.
 pub const REFUSED: u8 = 79;
@@ -69,7 +69,7 @@ pub fn record(
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::ExitCause;
+    use blixard_model::types::ExitCause;
 
     use super::*;
 

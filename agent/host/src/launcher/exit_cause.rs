@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use blixard_core::types::{Exit, ExitCause, InstanceId};
+use blixard_model::types::{Exit, ExitCause, InstanceId};
 
 use super::{env_var, exit};
 use crate::console::monitor::ObservedExit;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::{Incoming, VmUnit};
+use blixard_model::types::InstanceId;
+use blixard_model::unit::{Incoming, VmUnit};
 use rustix::fs::{AtFlags, Gid, MemfdFlags, Mode, OFlags, Uid, chownat, memfd_create};
 
 use super::error::{LauncherError, RefusedStart};

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 
 use super::LauncherError;
 use crate::hypervisor::holds::{Connection, Hold, Holds, backup};

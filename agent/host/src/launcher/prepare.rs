@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::{fs, io};
 
-use blixard_core::command::InstancePhase;
-use blixard_core::types::InstanceId;
-use blixard_core::unit::Incoming;
+use blixard_model::command::InstancePhase;
+use blixard_model::types::InstanceId;
+use blixard_model::unit::Incoming;
 use blixard_sys::{boot_time, error_chain};
 
 use super::error::{LauncherError, RefusedStart};

@@ -10,7 +10,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use blixard_core::unit::{SLOW_START, VmUnit};
+use blixard_model::unit::{SLOW_START, VmUnit};
 use sd_notify::NotifyState;
 
 use crate::run_dir;

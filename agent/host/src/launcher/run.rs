@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::process::Command;
 
-use blixard_core::types::Generation;
+use blixard_model::types::Generation;
 
 use crate::console::{serial, service};
 use crate::run_dir::{self, FileError, RunDir, RunFiles, RunRecord};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use blixard_core::manifest::VmSpec;
-use blixard_core::types::Need;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::Need;
 
 use crate::guest::shares;
 use crate::net::macvtap;
@@ -69,7 +69,7 @@ pub fn unsupported_reason(runner: &Runner, spec: &VmSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::Hypervisor;
+    use blixard_model::types::Hypervisor;
 
     use super::*;
     use crate::runner::tests::TestRunner;

@@ -1,6 +1,6 @@
 //! The admission of a run on shared storage.
 
-use blixard_core::unit::VmUnit;
+use blixard_model::unit::VmUnit;
 
 use super::error::LauncherError;
 use super::{env_var, file_error};

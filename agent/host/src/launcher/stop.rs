@@ -10,7 +10,7 @@ use std::process::{Child, Command};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{ExitCause, InstanceId};
+use blixard_model::types::{ExitCause, InstanceId};
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
     waitpgid,

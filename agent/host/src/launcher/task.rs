@@ -6,8 +6,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use blixard_core::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
-use blixard_core::unit::ExitRecord;
+use blixard_model::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
+use blixard_model::unit::ExitRecord;
 use blixard_sys::ignore_missing;
 use rustix::fs::{OFlags, Uid};
 

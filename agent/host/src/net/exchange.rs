@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::firewall::Counter;
-use blixard_core::manifest::PublishedPort;
-use blixard_core::network::{Directory, Endpoint};
-use blixard_core::service::ServiceReport;
-use blixard_core::types::{self, BootTime, Hash, InstanceId, NetworkName, VmName};
+use blixard_model::firewall::Counter;
+use blixard_model::manifest::PublishedPort;
+use blixard_model::network::{Directory, Endpoint};
+use blixard_model::service::ServiceReport;
+use blixard_model::types::{self, BootTime, Hash, InstanceId, NetworkName, VmName};
 use blixard_sys::boot_time;
 use serde::{Deserialize, Serialize};
 
@@ -27,12 +27,13 @@ pub type TapFaults = BTreeMap<InstanceId, String>;
 /// What the network service has done. Its release may differ from the agent's, so every field has a default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Status {
+pub struct NetworkStatus {
     /// When the service read the directory.
     pub updated_at: BootTime,
     pub endpoint: Option<Endpoint>,
-    /// The private networks of the directory, each with the reason if it does not work.
-    pub(super) networks: BTreeMap<NetworkName, Result<(), String>>,
+    /// The private networks of the directory, each with the reason if it does not work. Readers use
+    /// [`Self::network`], which also notices that the service has stopped.
+    pub networks: BTreeMap<NetworkName, Result<(), String>>,
     /// Why the DNS and DHCP server of these networks does not work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns_error: Option<String>,
@@ -136,6 +137,10 @@ pub enum Forgery {
     RouterAdvertisement,
 }
 
+impl Forgery {
+    pub const ALL: [Self; 4] = [Self::HostAddress, Self::ForeignAddress, Self::DhcpReply, Self::RouterAdvertisement];
+}
+
 /// The latest forgery of one kind on one tap.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
@@ -149,7 +154,7 @@ pub struct Attempt {
     pub seen_at: BootTime,
 }
 
-impl Status {
+impl NetworkStatus {
     pub fn read(run_dir: &RunDir) -> Self {
         run_dir::read(&run_dir.network_status()).ok().flatten().unwrap_or_default()
     }
@@ -194,7 +199,7 @@ impl RunDir {
         self.taps().with_file_name("network").join("directory.json")
     }
 
-    /// Holds a [`Status`].
+    /// Holds a [`NetworkStatus`].
     pub fn network_status(&self) -> PathBuf {
         self.taps().with_file_name("network-status.json")
     }
@@ -207,7 +212,7 @@ mod tests {
     #[test]
     fn the_networks_of_a_stopped_service_are_faulty() {
         let names: [NetworkName; 2] = ["known", "new"].map(|name| name.parse().unwrap());
-        let status = Status { networks: [(names[0].clone(), Ok(()))].into(), ..Status::default() };
+        let status = NetworkStatus { networks: [(names[0].clone(), Ok(()))].into(), ..NetworkStatus::default() };
         let works = |age| names.each_ref().map(|name| Some(status.network_at(name, BootTime(0).after(age))?.is_ok()));
         assert_eq!([POLL_INTERVAL, 2 * EXPIRY].map(works), [[Some(true), None], [Some(false); 2]]);
     }

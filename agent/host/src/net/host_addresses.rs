@@ -7,10 +7,9 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use blixard_core::command::MAX_HOST_ADDRESSES;
+use blixard_model::command::MAX_HOST_ADDRESSES;
 
-use super::facts::links::{FLOATING_LABEL, is_private};
-use super::link::is_bridge;
+use super::link::{FLOATING_LABEL, is_bridge, is_private};
 use crate::run_dir::{self, RunDir};
 
 /// Returns the last published addresses, or an empty set if the network service has not run yet.
@@ -19,7 +18,10 @@ pub fn read(run_dir: &RunDir) -> BTreeSet<IpAddr> {
 }
 
 /// Publishes the current addresses if they have changed.
-pub(super) fn publish(run_dir: &RunDir) -> io::Result<()> {
+///
+/// # Errors
+/// The addresses cannot be listed, or their file cannot be written.
+pub fn publish(run_dir: &RunDir) -> io::Result<()> {
     let all =
         if_addrs::get_if_addrs()?.into_iter().filter(|link| !is_private(&link.name) && link.name != FLOATING_LABEL);
     let current = select(all.map(|link| (is_bridge(&link.name), link.ip())));

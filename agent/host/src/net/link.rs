@@ -1,16 +1,23 @@
 //! Reads the attributes of network interfaces from the kernel, and converts their addresses.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
 use std::str::FromStr;
+use std::{fs, io};
 
 use if_addrs::IfAddr;
 
 use super::tap::{IFF_UP, SYS_CLASS_NET, parse_hex};
 
+/// The link group that marks the links of private networks. No link of another group is removed.
+pub const GROUP: u32 = 7425;
+
+/// The label that marks floating addresses. No other address of a host's link is removed.
+pub const FLOATING_LABEL: &str = "blixard-float";
+
 /// Returns `None` if the link or the attribute does not exist.
 pub fn attribute<T: FromStr>(link: &str, name: &str) -> Option<T> {
-    std::fs::read_to_string(format!("{SYS_CLASS_NET}/{link}/{name}")).ok()?.trim().parse().ok()
+    fs::read_to_string(format!("{SYS_CLASS_NET}/{link}/{name}")).ok()?.trim().parse().ok()
 }
 
 /// Returns the interface index, which changes when a link is recreated.
@@ -30,13 +37,16 @@ pub fn is_up(link: &str) -> bool {
 /// Returns whether a link has a carrier. A bridge must have it from a port that is not a tap.
 pub fn is_connected(link: &str) -> bool {
     let is_uplink = |port: &str| attribute::<String>(port, "tun_flags").is_none() && is_connected(port);
-    let ports = std::fs::read_dir(format!("{SYS_CLASS_NET}/{link}/brif")).ok();
+    let ports = fs::read_dir(format!("{SYS_CLASS_NET}/{link}/brif")).ok();
     attribute(link, "carrier") == Some(1)
         && ports.is_none_or(|ports| ports.flatten().any(|port| is_uplink(&port.file_name().to_string_lossy())))
 }
 
 /// Returns each IPv4 address of this host, with its label, which is its link by default, and its prefix length.
-pub(super) fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
+///
+/// # Errors
+/// The addresses cannot be listed.
+pub fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
     let all = if_addrs::get_if_addrs()?.into_iter();
     Ok(all
         .filter_map(
@@ -47,7 +57,7 @@ pub(super) fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
 
 pub fn link_local_addresses_of_bridges() -> Vec<IpAddr> {
     // The file is missing without IPv6. Each line begins with an address, and ends with its link.
-    let listing = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
+    let listing = fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
     let own = listing.lines().filter(|line| line.starts_with("fe80")).filter_map(|line| {
         attribute::<String>(line.rsplit(' ').next()?, "bridge/bridge_id")?;
         Some(Ipv6Addr::from_bits(u128::from_str_radix(line.split(' ').next()?, 16).ok()?).into())
@@ -65,4 +75,17 @@ pub fn link_local_address(mac: [u8; 6]) -> Ipv6Addr {
 pub fn parse_mac(mac: &str) -> Option<[u8; 6]> {
     let bytes: Option<Vec<u8>> = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
     bytes?.try_into().ok()
+}
+
+/// Returns whether a link belongs to a private network.
+pub fn is_private(link: &str) -> bool {
+    attribute(link, "netdev_group") == Some(GROUP)
+}
+
+/// Returns whether `br_netfilter` passes a bridge's packets to `iptables` or `ip6tables`, and so to nftables as well.
+pub fn calls_netfilter(classes: &Path, sysctls: &Path, bridge: &str, tables: &str) -> bool {
+    // The sysctl exists only while the module is loaded. Either switch enables the calls.
+    let Ok(global) = fs::read_to_string(sysctls.join(format!("bridge/bridge-nf-call-{tables}"))) else { return false };
+    let own = fs::read_to_string(classes.join(format!("net/{bridge}/bridge/nf_call_{tables}"))).unwrap_or_default();
+    global.trim() != "0" || own.trim() == "1"
 }

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{BootTime, NetworkName};
-use blixard_core::unit::VmUnit;
+use blixard_model::types::{BootTime, NetworkName};
+use blixard_model::unit::VmUnit;
 use blixard_sys::boot_time;
 
-use super::exchange::{self, Status, Unenforceable};
-use super::facts::guests::{private_network, unenforceable};
+use super::exchange::{self, NetworkStatus, Unenforceable};
+use super::guests::{private_network, unenforceable};
 use super::link;
 use super::tap::Taps;
 use crate::run_dir::RunDir;
@@ -46,33 +46,35 @@ pub fn await_rules(run_dir: &RunDir, unit: &VmUnit, taps: &Taps, began: BootTime
     let vm = &unit.instance.vm;
     let directory = exchange::directory(run_dir).ok().flatten();
     // The network service keeps a directory whose file was deleted.
-    let is_known = || Status::read(run_dir).firewalls.counters.contains_key(vm);
+    let is_known = || NetworkStatus::read(run_dir).firewalls.counters.contains_key(vm);
     if !directory.map_or_else(is_known, |directory| directory.firewalls.policies.contains_key(vm)) {
         return Ok(());
     }
     unenforceable(unit).map_or(Ok(()), |why| Err(NotReady::Unenforceable(why)))?;
-    let is_installed = |status: &Status, tap: &str| {
+    let is_installed = |status: &NetworkStatus, tap: &str| {
         status.updated_at >= began && status.firewalls.error.is_none() && is_filtered(status, tap)
     };
     if wait(run_dir, |status| taps.names().iter().all(|tap| is_installed(status, tap))) {
         return Ok(());
     }
-    Err(NotReady::Firewall(Status::read(run_dir).firewall_error(boot_time::now()).unwrap_or(TIMED_OUT).to_owned()))
+    Err(NotReady::Firewall(
+        NetworkStatus::read(run_dir).firewall_error(boot_time::now()).unwrap_or(TIMED_OUT).to_owned(),
+    ))
 }
 
-fn is_filtered(status: &Status, tap: &str) -> bool {
+fn is_filtered(status: &NetworkStatus, tap: &str) -> bool {
     link::index(tap).is_some_and(|index| status.filtered_taps.contains(&index))
 }
 
 fn await_networks(
     run_dir: &RunDir,
     taps: &Taps,
-    is_ready: impl Fn(&Status, &NetworkName, &str) -> bool,
+    is_ready: impl Fn(&NetworkStatus, &NetworkName, &str) -> bool,
 ) -> Result<(), NotReady> {
     for tap in taps.names() {
         let Some(network) = private_network(taps, tap) else { continue };
         if !wait(run_dir, |status| status.has_network(&network) && is_ready(status, &network, tap)) {
-            let cause = Status::read(run_dir).network(&network).and_then(Result::err);
+            let cause = NetworkStatus::read(run_dir).network(&network).and_then(Result::err);
             return Err(NotReady::Network { network, cause: cause.unwrap_or_else(|| TIMED_OUT.to_owned()) });
         }
     }
@@ -80,9 +82,9 @@ fn await_networks(
 }
 
 /// Returns false after the timeout.
-fn wait(run_dir: &RunDir, is_ready: impl Fn(&Status) -> bool) -> bool {
+fn wait(run_dir: &RunDir, is_ready: impl Fn(&NetworkStatus) -> bool) -> bool {
     let began = Instant::now();
-    while !is_ready(&Status::read(run_dir)) {
+    while !is_ready(&NetworkStatus::read(run_dir)) {
         if began.elapsed() >= TIMEOUT {
             return false;
         }

@@ -15,8 +15,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
 
-use blixard_core::manifest::networks::DEFAULT_LAN;
-use blixard_core::types::NetworkName;
+use blixard_model::manifest::networks::DEFAULT_LAN;
+use blixard_model::types::NetworkName;
 use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketType};
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::Lines;
 
-use blixard_core::types::StorePath;
+use blixard_model::types::StorePath;
 
 const STORE: &str = "/nix/store/";
 

@@ -12,8 +12,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use blixard_core::limits;
-use blixard_core::types::StorePath;
+use blixard_model::limits;
+use blixard_model::types::StorePath;
 use blixard_sys::{ignore_missing, input};
 use tokio::sync::{Mutex, MutexGuard};
 

@@ -6,9 +6,9 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use blixard_core::command::InstancePhase;
-use blixard_core::types::{Generation, InstanceId, StorePath};
-use blixard_core::unit::ExitRecord;
+use blixard_model::command::InstancePhase;
+use blixard_model::types::{Generation, InstanceId, StorePath};
+use blixard_model::unit::ExitRecord;
 
 use super::{FileError, InstalledVm, Raw, RunDir, RunFile, remove};
 use crate::guest_monitor::guest_io::IoRecord;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use blixard_core::limits;
-use blixard_core::types::UsbSelector;
+use blixard_model::limits;
+use blixard_model::types::UsbSelector;
 
 use super::declared_volumes::DeclaredVolume;
 use super::{Runner, Share, UnreadableFile};

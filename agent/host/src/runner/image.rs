@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use blixard_core::command::ImageDigest;
-use blixard_core::types::Hash;
+use blixard_model::command::ImageDigest;
+use blixard_model::types::Hash;
 
 use super::extensions::VOLUMES;
 use super::live_update::{RUNNER_DIRS, contents};

@@ -7,7 +7,7 @@ mod shares;
 
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::Hash;
+use blixard_model::types::Hash;
 use serde_json::Value;
 
 use super::metadata::SYSTEM;

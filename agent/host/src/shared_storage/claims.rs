@@ -14,7 +14,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::Hash;
+use blixard_model::types::Hash;
 use blixard_sys::{durable, ignore_missing};
 
 use super::{ROOT, SharedStorage, StorageError};

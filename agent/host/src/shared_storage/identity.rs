@@ -9,8 +9,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_core::types::Hash;
+use blixard_model::limits;
+use blixard_model::types::Hash;
 use blixard_sys::durable::NewFile;
 use blixard_sys::input;
 

@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use blixard_core::types::{BootTime, Hash};
+use blixard_model::types::{BootTime, Hash};
 use blixard_sys::boot_time::now;
 use rustix::fs::{Mode, OFlags};
 
@@ -189,7 +189,7 @@ fn sync(storage: &SharedStorage) -> Result<(), StorageError> {
 mod tests {
     use std::fs;
 
-    use blixard_core::types::{Failover, InstanceId};
+    use blixard_model::types::{Failover, InstanceId};
 
     use super::*;
     use crate::shared_storage::Image;

@@ -4,8 +4,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::{fs, io};
 
-use blixard_core::fence::{FenceReply, FenceRequest};
-use blixard_core::types::{Failover, InstanceId};
+use blixard_model::fence::{FenceReply, FenceRequest};
+use blixard_model::types::{Failover, InstanceId};
 
 use super::{ROOT, SharedStorage, StorageError, check_mount};
 use crate::fence::send_request;

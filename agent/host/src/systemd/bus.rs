@@ -6,7 +6,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use blixard_core::unit::MAX_STOP_TIMEOUT_SECONDS;
+use blixard_model::unit::MAX_STOP_TIMEOUT_SECONDS;
 use futures_util::StreamExt;
 use futures_util::stream::{Select, select};
 use serde::Serialize;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use rustix::fs::OFlags;
 
 use super::{Systemd, UnitsError, file_error};

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::{GuestAccess, Observed};
+use blixard_model::types::InstanceId;
+use blixard_model::unit::{GuestAccess, Observed};
 use tokio::task::JoinHandle;
 
 use crate::guest::exec::{self, Connection, ExecError};

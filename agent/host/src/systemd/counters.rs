@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::{DiskIo, Usage, VmUnit};
+use blixard_model::types::InstanceId;
+use blixard_model::unit::{DiskIo, Usage, VmUnit};
 
 use crate::fence::{cgroup_root, unit_groups};
 use crate::guest::network;

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use blixard_core::fence::FenceRefusal;
-use blixard_core::types::{InstanceId, StorePath};
-use blixard_core::unit::UnitPhase;
+use blixard_model::fence::FenceRefusal;
+use blixard_model::types::{InstanceId, StorePath};
+use blixard_model::unit::UnitPhase;
 
 use super::BusError;
 use super::switch::LiveSwitchError;

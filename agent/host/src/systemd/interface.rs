@@ -7,10 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use blixard_core::command::{SavedFiles, VolumeDirectory};
-use blixard_core::reconcile::UnitChange;
-use blixard_core::types::{ExitCause, Hash, InstanceId, StorePath};
-use blixard_core::unit::{GuestAccess, Observed, Usage, VmUnit};
+use blixard_model::command::{SavedFiles, VolumeDirectory};
+use blixard_model::types::{ExitCause, Hash, InstanceId, StorePath};
+use blixard_model::unit::{GuestAccess, Observed, UnitChange, Usage, VmUnit};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 

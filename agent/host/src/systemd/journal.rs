@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::{fmt, fs, io};
 
-use blixard_core::types::{Failover, InstanceId, TaskId};
+use blixard_model::types::{Failover, InstanceId, TaskId};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use blixard_core::migration::Mobility;
-use blixard_core::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath};
-use blixard_core::unit::{Incoming, Observed, VmUnit};
+use blixard_model::migration::Mobility;
+use blixard_model::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath};
+use blixard_model::unit::{Incoming, Observed, VmUnit};
 
 use super::{Systemd, UnitsError, file_error, runners, vm_unit};
 use crate::migration::{MigrationHold, held_for};

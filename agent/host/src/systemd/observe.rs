@@ -6,8 +6,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-use blixard_core::types::{InstanceId, TaskId};
-use blixard_core::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
+use blixard_model::types::{InstanceId, TaskId};
+use blixard_model::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use zbus::OwnedObjectPath;
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_start_that_the_restart_policy_refuses_is_not_a_restart() {
-        use blixard_core::types::{Exit, RestartPolicy};
+        use blixard_model::types::{Exit, RestartPolicy};
         let mut unit = crate::launcher::tests::unit("web-0");
         unit.restart = RestartPolicy::OnFailure;
         let generation = unit.generation;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use blixard_core::unit::VmUnit;
+use blixard_model::unit::VmUnit;
 
 use super::{Systemd, UnitsError};
 use crate::guest_monitor::GuestFaults;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_core::types::{Generation, InstanceId};
+use blixard_model::types::{Generation, InstanceId};
 
 use super::{BusError, SIGKILL, Systemd, UnitsError, file_error, vm_unit};
 use crate::nix::NixStore;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{Exit, Generation, InstanceId};
-use blixard_core::unit::ExitRecord;
+use blixard_model::types::{Exit, Generation, InstanceId};
+use blixard_model::unit::ExitRecord;
 
 use super::SIGKILL;
 

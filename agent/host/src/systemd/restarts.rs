@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use blixard_core::unit::VmUnit;
+use blixard_model::unit::VmUnit;
 
 use crate::run_dir::{self, FileError, RunDir, RunRecord};
 
@@ -39,7 +39,7 @@ pub fn resume_count(run_dir: &RunDir, vm: &VmUnit, restarts: u32) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::types::Generation;
+    use blixard_model::types::Generation;
 
     use super::*;
     use crate::launcher::run::begin;

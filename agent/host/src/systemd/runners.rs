@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use blixard_core::types::{InstanceId, StorePath, TaskId};
-use blixard_core::unit::{TaskUnit, VmUnit};
+use blixard_model::types::{InstanceId, StorePath, TaskId};
+use blixard_model::unit::{TaskUnit, VmUnit};
 use blixard_sys::ErrorText;
 use tokio::sync::Semaphore;
 

@@ -5,13 +5,13 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::types::InstanceId;
-use blixard_core::unit::UnitPhase;
+use blixard_model::types::InstanceId;
+use blixard_model::unit::UnitPhase;
 use blixard_sys::ignore_missing;
 use zbus::{OwnedObjectPath, Variant};
 
 use super::bus::{Bus, BusError, Job};
-use super::observe::{self};
+use super::observe;
 use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError};
 
 /// Timeout for a task's cleanup, after which its exit record is read anyway.

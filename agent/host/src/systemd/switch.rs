@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
-use blixard_core::types::{NodeEpoch, StorePath};
-use blixard_core::unit::VmUnit;
+use blixard_model::types::{NodeEpoch, StorePath};
+use blixard_model::unit::VmUnit;
 use serde::{Deserialize, Serialize};
 
 use super::{Systemd, UnitsError, file_error, vm_unit};

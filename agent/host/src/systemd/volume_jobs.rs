@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use blixard_core::state::Volumes;
-use blixard_core::types::{InstanceId, StorePath};
-use blixard_core::unit::VmUnit;
+use blixard_model::types::{InstanceId, StorePath};
+use blixard_model::unit::{VmUnit, Volumes};
 
 use super::{Systemd, UnitsError};
 use crate::files::probe::Condition;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
-use blixard_core::types::TaskId;
+use blixard_model::types::TaskId;
 
 use super::{EXTENSION, path};
 use crate::run_dir::RunDir;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, io};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_sys::ignore_missing;
 
 use crate::account::AccountIds;

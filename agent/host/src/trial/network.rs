@@ -107,7 +107,7 @@ fn serve_dhcp(dnsmasq: &Path, ip: Ipv4Addr) -> io::Result<()> {
 mod tests {
     use std::time::Duration;
 
-    use blixard_core::unit::{UnitAddresses, VmUnit};
+    use blixard_model::unit::{UnitAddresses, VmUnit};
 
     use super::*;
     use crate::launcher::tests::unit;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::command::SavedFiles;
-use blixard_core::unit::VmUnit;
+use blixard_model::command::SavedFiles;
+use blixard_model::unit::VmUnit;
 use serde::{Deserialize, Serialize};
 
 use crate::files::FileIdentity;

@@ -7,9 +7,9 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::HealthCheck;
-use blixard_core::unit::GuestAccess;
-use blixard_core::untrusted::abbreviate;
+use blixard_model::types::HealthCheck;
+use blixard_model::unit::GuestAccess;
+use blixard_model::untrusted::abbreviate;
 use blixard_sys::duration::age;
 use blixard_sys::{ErrorText, error_chain};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

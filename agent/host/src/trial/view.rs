@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use rustix::process::Pid;
 
 use super::disk_server::Export;
@@ -12,7 +12,7 @@ use crate::backup::capture::open_images;
 use crate::backup::capture::qemu_snapshot::{Priority, Snapshot};
 use crate::backup::catalog::Backup;
 use crate::backup::error::OperationError;
-use crate::backup::guest::{Guest, RunState};
+use crate::backup::guest::{GuestControl, RunState};
 use crate::backup::targets::Store;
 use crate::fence::{is_suspended, processes_of};
 use crate::files::space::ensure_free;
@@ -21,8 +21,8 @@ use crate::process::oldest;
 use crate::runner::Runner;
 use crate::runner::declared_volumes::{DeclaredVolume, find};
 use crate::volumes::VolumeDir;
-use crate::volumes::claim::PreemptibleClaim;
 use crate::volumes::copy::{Disk, ImageFile};
+use crate::volumes::lock::PreemptibleLock;
 use crate::volumes::progress::{Progress, Step};
 
 #[derive(Debug, thiserror::Error)]
@@ -67,9 +67,9 @@ struct Original {
     instance: InstanceId,
     hypervisor: Option<Pid>,
     images: Vec<(PathBuf, Option<FileIdentity>)>,
-    /// Dropped before the claim, because the next holder of that may take a snapshot of its own.
+    /// Dropped before the lock, because the next holder of that may take a snapshot of its own.
     snapshot: Option<Snapshot>,
-    claim: Option<PreemptibleClaim>,
+    lock: Option<PreemptibleLock>,
 }
 
 impl View {
@@ -88,18 +88,18 @@ impl View {
         volumes: &VolumeDir,
         instance: &InstanceId,
         images: &BTreeSet<String>,
-        guest: &dyn Guest,
+        guest: &dyn GuestControl,
     ) -> Result<Self, ViewError> {
         let directory = volumes.path(&instance.to_string());
-        let claim = (!images.is_empty()).then(|| volumes.claim_preemptibly(instance));
-        let claim = claim.transpose().map_err(OperationError::from)?;
+        let lock = (!images.is_empty()).then(|| volumes.lock_preemptibly(instance));
+        let lock = lock.transpose().map_err(OperationError::from)?;
         let paths = images.iter().map(|image| directory.join(image));
         let mut original = Original {
             instance: instance.clone(),
             hypervisor: oldest(&processes_of(instance)),
             images: paths.map(|path| (path.clone(), FileIdentity::of(&path))).collect(),
             snapshot: None,
-            claim,
+            lock,
         };
         let files = open_images(&directory, images, guest)?;
         match guest.state() {
@@ -202,7 +202,7 @@ impl View {
 
 impl Original {
     fn check(&self) -> Result<(), ViewLost> {
-        if self.claim.as_ref().is_some_and(PreemptibleClaim::is_preempted) {
+        if self.lock.as_ref().is_some_and(PreemptibleLock::is_preempted) {
             return Err(ViewLost::Preempted);
         }
         // Its hypervisor serves the copy's reads, so the copy would hang and fail its test.

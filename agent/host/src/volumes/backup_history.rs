@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::types::{InstanceId, Timestamp};
+use blixard_model::types::{InstanceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::note::{Note, VolumeId};

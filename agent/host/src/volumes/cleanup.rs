@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_sys::if_exists;
 use rustix::fs::{FlockOperation, flock};
 
@@ -129,7 +129,7 @@ mod tests {
     use std::os::unix::fs::{lchown, symlink};
     use std::os::unix::net::UnixListener;
 
-    use blixard_core::types::Timestamp;
+    use blixard_model::types::Timestamp;
 
     use super::*;
     use crate::volumes::backup_history::BackupSchedule;

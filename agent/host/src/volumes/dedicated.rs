@@ -22,7 +22,7 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::process::geteuid;

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 
 use super::{VolumeDir, VolumesError};
 

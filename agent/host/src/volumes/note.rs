@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{Generation, NodeName, StorePath, Timestamp};
+use blixard_model::types::{Generation, NodeName, StorePath, Timestamp};
 use blixard_sys::durable;
 use serde::{Deserialize, Serialize};
 

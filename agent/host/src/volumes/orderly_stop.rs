@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use blixard_core::types::{Generation, InstanceId, NodeId};
+use blixard_model::types::{Generation, InstanceId, NodeId};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 

@@ -3,16 +3,15 @@
 //! Only an operator deletes one. A former standby's copy may instead become the start of a new copy of the same volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use blixard_core::types::{Generation, InstanceId, Timestamp};
+use blixard_model::types::{Generation, InstanceId, Timestamp};
 use blixard_sys::{durable, ignore_missing, wall_clock};
 use serde::{Deserialize, Serialize};
 
-use super::claim::Claim;
+use super::lock::VolumeLock;
 use super::note::{Note, Notes};
 use super::watch::Watch;
 use super::{GIVEN_UP, VolumeDir, VolumesError};
@@ -100,7 +99,7 @@ pub struct Reusable {
     pub images: BTreeMap<String, u64>,
     pub note: Note,
     pub set_aside: SetAside,
-    _claim: Claim,
+    _lock: VolumeLock,
 }
 
 /// Returns the instance of a set-aside directory, or `None` for any other name.
@@ -219,7 +218,7 @@ impl VolumeDir {
         }
     }
 
-    /// Deletes a set-aside directory. The caller must have claimed the instance with [`VolumeDir::claim`].
+    /// Deletes a set-aside directory. The caller must have locked the instance with [`VolumeDir::lock_instance`].
     ///
     /// # Errors
     /// `NotSetAside`, `Delete`.
@@ -335,7 +334,7 @@ impl VolumeDir {
         });
         candidates.sort_by_key(|(_, found)| found.at);
         candidates.into_iter().rev().find_map(|(name, set_aside)| {
-            let claim = self.claim(instance).ok()?;
+            let lock = self.lock_instance(instance).ok()?;
             let note = self.read_note(&name)?;
             let is_same = !note.volumes.is_empty() && note.ids().is_subset(&primary.ids());
             if !is_same || note.reason_to_keep(primary).is_some() {
@@ -356,7 +355,7 @@ impl VolumeDir {
                 return None;
             }
             let note = Note { set_aside: None, watch: Watch::default(), ..note };
-            Some(Reusable { name, path, images, note, set_aside, _claim: claim })
+            Some(Reusable { name, path, images, note, set_aside, _lock: lock })
         })
     }
 

@@ -11,7 +11,7 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
@@ -42,8 +42,8 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// Creates the staging directory, replacing one that a killed operation left. The caller must have claimed the
-    /// instance with [`VolumeDir::claim`].
+    /// Creates the staging directory, replacing one that a killed operation left. The caller must have locked the
+    /// instance with [`VolumeDir::lock_instance`].
     ///
     /// # Errors
     /// `Stage`.

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{Generation, InstanceId};
+use blixard_model::types::{Generation, InstanceId};
 use blixard_sys::{durable, ignore_missing};
 
 use super::note::Note;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 
-use blixard_core::types::{Generation, InstanceId};
+use blixard_model::types::{Generation, InstanceId};
 
 use super::note::Note;
 use super::set_aside::Reason;

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::{fmt, io};
 
-use blixard_core::types::{Generation, InstanceId, Timestamp};
+use blixard_model::types::{Generation, InstanceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::note::Note;

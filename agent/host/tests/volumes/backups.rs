@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use blixard_core::types::StorePath;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
 use blixard_host::backup::operation::Operation;
@@ -10,6 +9,7 @@ use blixard_host::backup::snapshots::snapshot_for;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::verify::Selection;
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_model::types::StorePath;
 
 use crate::host::{DAY_MS, Host, new_host, text_of};
 
@@ -206,8 +206,8 @@ fn a_cancelled_or_concurrent_operation_changes_nothing() {
     let (_dir, host) = new_host();
     let first = host.back_up("data", 1);
     let mut other_host = host.store();
-    let _claim = host.volumes.claim(&host.instance).unwrap();
-    assert!(host.volumes.claim(&host.instance).unwrap_err().to_string().contains("in progress"));
+    let _lock = host.volumes.lock_instance(&host.instance).unwrap();
+    assert!(host.volumes.lock_instance(&host.instance).unwrap_err().to_string().contains("in progress"));
     other_host.open_for_writing(&host.progress).unwrap();
     assert!(matches!(host.back_up_to(&mut host.store(), 1), Err(OperationError::TargetBusy(_))));
     host.progress.cancel();

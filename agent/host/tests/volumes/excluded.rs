@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::Duration;
 
-use blixard_core::types::Timestamp;
 use blixard_host::backup::restore::Role;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::volumes::backup_history::{BackupSchedule, TargetKind};
+use blixard_model::types::Timestamp;
 
 use crate::host::{DAY_MS, new_host, volumes};
 

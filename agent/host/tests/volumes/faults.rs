@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, thread};
 
-use blixard_core::types::Timestamp;
 use blixard_host::backup::restore::Role;
 use blixard_host::backup::targets::Store;
 use blixard_host::import::{ImportError, ImportRequest, PreparedImport, Selection, prepare_import};
 use blixard_host::volumes::backup_history::BackupSchedule;
+use blixard_model::types::Timestamp;
 
 use crate::host::{DAY_MS, Host, new_host, text_of, volumes};
 

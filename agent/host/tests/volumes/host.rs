@@ -8,11 +8,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{ClusterId, InstanceId, NodeName, Timestamp};
 use blixard_host::account::{AccountError, AccountIds};
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::guest::{Guest, RunState};
+use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::{Made, Operation};
 use blixard_host::backup::restore::Role;
 use blixard_host::backup::targets::Store;
@@ -22,6 +21,7 @@ use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::progress::Progress;
+use blixard_model::types::{ClusterId, InstanceId, NodeName, Timestamp};
 
 pub const DAY_MS: u64 = 86_400_000;
 const PRODUCTION: &str = "11111111111111111111111111111111";
@@ -52,7 +52,7 @@ pub struct Host {
     pub account: RefCell<AccountIds>,
 }
 
-impl Guest for Host {
+impl GuestControl for Host {
     fn state(&self) -> RunState {
         self.state.borrow().clone()
     }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, thread};
 
-use blixard_core::types::{Generation, Timestamp};
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
@@ -16,6 +15,7 @@ use blixard_host::files::probe::{Condition, probe};
 use blixard_host::files::space::SpaceError;
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::copy::disable_copy_on_write;
+use blixard_model::types::{Generation, Timestamp};
 
 use crate::host::{Host, new_host, text_of};
 use crate::skip::report_skipped;

@@ -5,9 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use blixard_core::command::InstancePhase;
-use blixard_core::network;
-use blixard_core::types::{InstanceId, Timestamp};
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
@@ -21,6 +18,9 @@ use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::progress::Progress;
 use blixard_host::{migration, relay};
+use blixard_model::command::InstancePhase;
+use blixard_model::network;
+use blixard_model::types::{InstanceId, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -149,9 +149,9 @@ fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
             assert_round_trip::<InstalledVm>(&host.vm(&mail()));
             assert_round_trip::<RunRecord>(&host.vm_run(&mail()).run());
             assert_round_trip::<relay::OrdersFile>(&host.relay_orders());
-            assert_round_trip::<migration::Status>(&host.migration_status(&mail()));
+            assert_round_trip::<migration::MigrationStatus>(&host.migration_status(&mail()));
         }
-        assert_round_trip::<relay::Status>(&source.relay_status(&mail()));
+        assert_round_trip::<relay::ReplicationStatus>(&source.relay_status(&mail()));
         assert_round_trip::<migration::MigrationHold>(&target.vm_hold(&mail()));
         assert_eq!(source.relay_primaries(), [mail()]);
     }
@@ -169,7 +169,7 @@ fn the_released_files_of_networks_services_and_firewalls_keep_their_paths_and_fi
     let assert_network_files = |path: PathBuf| {
         let files = RunDir::new(path);
         assert_round_trip::<network::Directory>(&files.network_directory());
-        assert_round_trip::<exchange::Status>(&files.network_status());
+        assert_round_trip::<exchange::NetworkStatus>(&files.network_status());
     };
     for release in releases_since(9) {
         assert_network_files(release.join("run/network"));
@@ -193,7 +193,7 @@ fn the_network_faults_of_level_10_keep_their_fields() {
         "address_conflicts": { "192.168.1.80": "02:00:00:00:00:01" },
         "firewalls": { "overflowing": ["shop"] },
     });
-    assert_keeps_fields::<exchange::Status>(&status, "a status");
+    assert_keeps_fields::<exchange::NetworkStatus>(&status, "a status");
 }
 
 #[test]

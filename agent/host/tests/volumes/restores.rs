@@ -3,12 +3,12 @@
 use std::fs;
 use std::os::unix::fs::{FileExt as _, symlink};
 
-use blixard_core::types::Generation;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
 use blixard_host::backup::restore::Role;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::run_dir::{self, RunDir};
+use blixard_model::types::Generation;
 
 use crate::host::{Host, new_host, text_of, volumes};
 

@@ -1,6 +1,6 @@
 //! The states of a VM instance, as users see them.
 //!
-//! Hosts report an `InstancePhase` (`blixard_core::command`), from which the daemon's `api/view/instances.rs` derives
+//! Hosts report an `InstancePhase` (`blixard_model::command`), from which the daemon's `api/view/instances.rs` derives
 //! the state. A new state needs a new phase, and so a feature level, only if it cannot be derived.
 
 use super::Label;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Instant;
 
-use blixard_core::replication::CopyMode;
+use blixard_model::replication::CopyMode;
 use blixard_testkit::bench_report::{Samples, Target, median, print_numbers};
 
 use crate::hosts::Pair;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::CopyMode;
+use blixard_model::replication::CopyMode;
 use blixard_testkit::bench_report::{Samples, Target, median};
 
 use crate::client::{Client, Command};

@@ -10,13 +10,13 @@ use std::process::Command;
 use std::sync::Arc;
 
 use blixard_cluster::pki::{Authority, generate_cluster_id};
-use blixard_core::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
-use blixard_core::types::{Attempt, Generation, Hash, InstanceId, NodeId};
 use blixard_host::account::AccountIds;
 use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::relay::{OrdersFile, Request, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
+use blixard_model::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
+use blixard_model::types::{Attempt, Generation, Hash, InstanceId, NodeId};
 use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, attach};
 use blixard_relay::{Relay, STALL_TIMEOUT, Settings};
 use blixard_testkit::address::free_address;

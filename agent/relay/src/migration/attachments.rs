@@ -5,12 +5,12 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use blixard_core::limits;
-use blixard_core::types::InstanceId;
 use blixard_host::files::open_file;
 use blixard_host::guest::saved_files;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::runner::LOGIN_KEY_FILE;
+use blixard_model::limits;
+use blixard_model::types::InstanceId;
 use blixard_sys::{if_exists, input};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use blixard_core::migration::{Failure, Order};
 use blixard_host::files::probe::{Condition, probe};
 use blixard_host::guest::saved_files;
 use blixard_host::guest_monitor::file_systems::PROBE_INTERVAL;
@@ -14,10 +13,11 @@ use blixard_host::runner::script::qemu::MIN_QEMU_VERSION;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_host::{relay, run_dir};
+use blixard_model::migration::{Failure, Order};
 use serde_json::json;
 
 use super::qemu::{Info, cpu_features};
-use super::wire::Guest;
+use super::wire::GuestProfile;
 use super::{Migrator, RETRY_DELAY, failed, sanitise};
 
 /// The time in which the agent learns of a failed disk.
@@ -25,7 +25,7 @@ const FAILED_DISK_TIMEOUT: Duration = PROBE_INTERVAL.saturating_add(Duration::fr
 
 impl Migrator {
     /// Returns the hypervisor's process and what its target must match, if the guest can migrate.
-    pub(super) fn check(&self, order: &Order) -> Result<(i32, Guest), Failure> {
+    pub(super) fn check(&self, order: &Order) -> Result<(i32, GuestProfile), Failure> {
         let unsupported = |why: String| Err(Failure::Unsupported(sanitise(&why)));
         if order.copy.is_some()
             && let Condition::Failed(cause) = probe(&self.directory(), 0)
@@ -38,7 +38,8 @@ impl Migrator {
             return unsupported(format!("the file system of its volumes has failed: {cause}"));
         }
         // QEMU opens its images again by name at the switch. A failure that late puts the intact copy out of sync.
-        let status = run_dir::read::<relay::Status>(&self.run_dir().relay_status(&self.instance)).map_err(failed)?;
+        let status =
+            run_dir::read::<relay::ReplicationStatus>(&self.run_dir().relay_status(&self.instance)).map_err(failed)?;
         if let Some(damage) = status.and_then(|status| status.damage) {
             return unsupported(format!("its volumes are damaged: {damage}"));
         }
@@ -81,7 +82,7 @@ impl Migrator {
                 word(image)
             ));
         }
-        Ok((pid, Guest { booted, cpu: cpu_features(&mut monitor).map_err(failed)? }))
+        Ok((pid, GuestProfile { booted, cpu: cpu_features(&mut monitor).map_err(failed)? }))
     }
 
     /// Returns the hypervisor's working directory.

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use blixard_core::migration::{Failure, Order};
 use blixard_host::hypervisor::drives;
 use blixard_host::runner::Runner;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::migration::{Failure, Order};
 use serde::{Deserialize, Serialize};
 
-use super::wire::{CpuFeatures, Guest};
+use super::wire::{CpuFeatures, GuestProfile};
 use super::{Migrator, cpu_flags, digests, failed, failed_with, qemu};
 
 /// Maximum number of CPU flags that a message names.
@@ -30,7 +30,7 @@ pub struct Hardware {
 
 impl Migrator {
     /// Describes the hardware of the process `pid`. Returns `None` if the order has changed before that.
-    pub(super) fn hardware(&self, order: &Order, pid: i32, guest: &Guest) -> Result<Option<Hardware>, Failure> {
+    pub(super) fn hardware(&self, order: &Order, pid: i32, guest: &GuestProfile) -> Result<Option<Hardware>, Failure> {
         let mut hardware = Hardware::default();
         let mut monitor = self.monitor(pid)?;
         if !guest.cpu.is_empty() {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use blixard_core::manifest::MigrationPolicy;
-use blixard_core::migration::{Failure, Order, Report, Step};
-use blixard_core::types::{Address, BootTime, NodeId};
 use blixard_host::hypervisor::holds::Holds;
 use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::migration::{MigrationHold, Progress, held_for};
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumesError;
-use blixard_host::volumes::claim::Claim;
+use blixard_host::volumes::lock::VolumeLock;
+use blixard_model::manifest::MigrationPolicy;
+use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::types::{Address, BootTime, NodeId};
 use blixard_sys::{boot_time, error_chain};
 use serde_json::json;
 
@@ -22,7 +22,7 @@ use super::attachments::Attachments;
 use super::hardware::Hardware;
 use super::qemu::{self, Info, run_state};
 use super::stream::{Sender, lost, next_response, unexpected};
-use super::wire::{Guest, Hello, Message, PROTOCOL};
+use super::wire::{GuestProfile, Hello, Message, PROTOCOL};
 use super::{Migrator, RETRY_DELAY, failed, failed_with, socket_pair};
 use crate::channel::Channel;
 
@@ -50,7 +50,7 @@ impl Migrator {
             return self.await_decision(order, None);
         }
         // A backup must not lose its hypervisor.
-        let _claim = order.copy.map(|_| self.await_claim(order)).transpose()?;
+        let _lock = order.copy.map(|_| self.await_lock(order)).transpose()?;
         if !self.has_order(order) {
             return Ok(());
         }
@@ -73,14 +73,14 @@ impl Migrator {
     }
 
     /// Waits until no job uses the volumes. Returns `None` if the order has changed before that.
-    fn await_claim(&self, order: &Order) -> Result<Option<Claim>, Failure> {
+    fn await_lock(&self, order: &Order) -> Result<Option<VolumeLock>, Failure> {
         while self.has_order(order) {
-            match self.settings().volumes.claim(&self.instance) {
+            match self.settings().volumes.lock_instance(&self.instance) {
                 Err(VolumesError::Busy { .. }) => {
                     self.settings().volumes.preempt(&self.instance);
                     _ = self.mailbox.wait([], RETRY_DELAY);
                 }
-                claim => return claim.map(Some).map_err(failed),
+                lock => return lock.map(Some).map_err(failed),
             }
         }
         Ok(None)
@@ -111,7 +111,7 @@ impl Migrator {
         ordered_at: BootTime,
         to: NodeId,
         address: &Address,
-        guest: Guest,
+        guest: GuestProfile,
         hardware: &Hardware,
     ) -> Result<Link, Failure> {
         let mut channel = Channel::connect(self.run_dir(), to, address, PROTOCOL).map_err(|error| {

@@ -4,8 +4,8 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use blixard_core::migration::Failure;
-use blixard_core::types::BootTime;
+use blixard_model::migration::Failure;
+use blixard_model::types::BootTime;
 use rustix::event::{PollFd, PollFlags};
 
 use super::wire::{Message, Response};

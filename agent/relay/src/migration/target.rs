@@ -4,19 +4,19 @@ use std::io;
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 
-use blixard_core::migration::{Failure, Order, Report, Step};
-use blixard_core::types::{Attempt, BootTime, NodeId};
 use blixard_host::hypervisor::holds::Holds;
 use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::migration::{MigrationHold, held_for};
 use blixard_host::run_dir;
+use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::types::{Attempt, BootTime, NodeId};
 use blixard_sys::{boot_time, error_chain};
 
 use super::attachments::Attachments;
 use super::hardware::{Hardware, check_cpu};
 use super::qemu::{self, Info, cpu_features, run_state};
 use super::stream::{self, lost, not_loaded};
-use super::wire::{Guest, Response};
+use super::wire::{GuestProfile, Response};
 use super::{Incoming, Migrator, failed, socket_pair};
 use crate::channel::Channel;
 use crate::primary::arrival;
@@ -33,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A hypervisor that waits for a guest.
 struct Receiver {
     pid: i32,
-    guest: Guest,
+    guest: GuestProfile,
     /// Whether it is that of another, equivalent runner.
     has_next_runner: bool,
 }
@@ -114,7 +114,7 @@ impl Migrator {
             {
                 return Err(Failure::Error("the target's relay was restarted".to_owned()));
             }
-            let guest = Guest { booted: incoming.booted, cpu: cpu_features(&mut monitor).map_err(failed)? };
+            let guest = GuestProfile { booted: incoming.booted, cpu: cpu_features(&mut monitor).map_err(failed)? };
             return Ok(Some(Receiver { pid, guest, has_next_runner: incoming.next_runner.is_some() }));
         }
         Ok(None)
@@ -213,7 +213,12 @@ fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), Failure>
 }
 
 /// Checks that this host's hypervisor is the `source`'s, with the same hardware and at least the same CPU features.
-fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware, has_next_runner: bool) -> Result<(), Failure> {
+fn check_source(
+    source: &Incoming,
+    guest: &GuestProfile,
+    hardware: &Hardware,
+    has_next_runner: bool,
+) -> Result<(), Failure> {
     if source.hello.guest.booted != guest.booted {
         return Err(Failure::Error("the guest has restarted".to_owned()));
     }

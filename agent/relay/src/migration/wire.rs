@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::migration::Failure;
-use blixard_core::types::{Attempt, BootTime, InstanceId, StorePath};
+use blixard_model::migration::Failure;
+use blixard_model::types::{Attempt, BootTime, InstanceId, StorePath};
 use serde::{Deserialize, Serialize};
 
 pub const PROTOCOL: &[u8] = b"blixard-migration/1";
@@ -15,7 +15,7 @@ pub type CpuFeatures = BTreeMap<String, u64>;
 
 /// What the target's hypervisor must have in common with the source's.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Guest {
+pub struct GuestProfile {
     pub booted: StorePath,
     pub cpu: CpuFeatures,
 }
@@ -25,7 +25,7 @@ pub struct Guest {
 pub struct Hello {
     pub instance: InstanceId,
     pub attempt: Attempt,
-    pub guest: Guest,
+    pub guest: GuestProfile,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -3,14 +3,13 @@
 //! The source's QEMU syncs its images inside the pause, and so does the target's relay when it seals the copy. Those syncs
 //! remain the ones that count: the kernel reports a failed writeback to each open file, so errors are ignored here.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender, TryRecvError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use blixard_core::migration::Order;
 use blixard_host::files::open_file;
+use blixard_model::migration::Order;
 use rustix::fs::OFlags;
 
 use super::{Migrator, RETRY_DELAY};

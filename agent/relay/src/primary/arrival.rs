@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use blixard_core::replication::Guard;
-use blixard_core::types::{Attempt, Generation, InstanceId};
 use blixard_host::run_dir::{self, FileError};
+use blixard_model::replication::Guard;
+use blixard_model::types::{Attempt, Generation, InstanceId};
 use serde::{Deserialize, Serialize};
 
 use super::guest::{Mirrors, Tracking};
@@ -80,7 +80,7 @@ fn list(directory: &Path) -> io::Result<Vec<ImageSpec>> {
 }
 
 /// Stores the state with which the primary's role begins, now that the copy of `attempt` is installed as the volumes of
-/// generation `since`. Its claim passes to an attempt that continues that one.
+/// generation `since`. Its guarantee passes to an attempt that continues that one.
 pub fn record_installation(worker: &Worker, attempt: Attempt, since: Generation) -> Result<(), FileError> {
     let settings = worker.settings();
     let path = settings.run_dir.relay_primary(&worker.instance);

@@ -5,7 +5,7 @@
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::Guard;
+use blixard_model::replication::Guard;
 
 use super::Primary;
 
@@ -44,8 +44,8 @@ impl Primary<'_> {
 
     /// Returns what records a checkpoint, if one is due. Writes that the standby lacks must not catch up with its count.
     fn take_checkpoint(&mut self) -> Option<impl FnOnce() + Send + use<>> {
-        let is_claimed = self.replicas.iter().any(|replica| matches!(replica.guard, Guard::Held(_)));
-        if !is_claimed || !std::mem::take(&mut self.checkpoints.is_due) {
+        let is_guaranteed = self.replicas.iter().any(|replica| matches!(replica.guard, Guard::Held(_)));
+        if !is_guaranteed || !std::mem::take(&mut self.checkpoints.is_due) {
             return None;
         }
         let volumes = self.worker.settings().volumes.clone();

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::Guard;
 use blixard_host::hypervisor::holds::{self, Holds};
 use blixard_host::migration::MigrationHold;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::watch::Event;
+use blixard_model::replication::Guard;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +85,7 @@ pub enum Tracking {
 }
 
 #[derive(Default)]
-pub struct Guest {
+pub struct MirroredGuest {
     pub server: Option<Server>,
     /// Why the hypervisor is not mirrored.
     pub error: Option<String>,
@@ -102,7 +102,7 @@ pub struct Guest {
     pub has_allowed_start: bool,
 }
 
-impl Guest {
+impl MirroredGuest {
     pub fn is_starting(&self) -> bool {
         let is_recent = |(activity, since): (Activity, Instant)| {
             (self.is_held || activity == Activity::Other) && since.elapsed() < STARTUP_TIME
@@ -187,12 +187,12 @@ impl Primary<'_> {
                 replica.mark_all_dirty(self.source.as_ref());
             }
         }
-        // A claim still relies on the stamp.
+        // A guarantee still relies on the stamp.
         self.state.stamp = (tracking != Tracking::Untracked || !self.may_diverge()).then_some(stamp);
         Ok(())
     }
 
-    /// Ends all claims if the files have changed since the last stamp, and marks the changed images as dirty.
+    /// Ends all guarantees if the files have changed since the last stamp, and marks the changed images as dirty.
     fn account_for(&mut self, now: Option<&Stamp>) {
         let changed = now.zip(self.state.stamp.as_ref()).and_then(|(now, before)| now.rewritten_since(before));
         if changed.as_ref().is_some_and(Vec::is_empty) {
@@ -228,13 +228,13 @@ impl Primary<'_> {
     pub(super) fn watch_guest(&mut self) {
         let activity = self.worker.activity();
         if self.guest.activity.is_none_or(|(before, _)| before != activity) {
-            self.guest = Guest {
+            self.guest = MirroredGuest {
                 server: self.guest.server.take(),
                 activity: Some((activity, Instant::now())),
                 is_launcher_waiting: self.guest.is_launcher_waiting,
                 has_allowed_start: self.guest.has_allowed_start
                     && (activity == Activity::Other || self.state.mirrors.is_some()),
-                ..Guest::default()
+                ..MirroredGuest::default()
             };
         }
         self.watch_hold(activity);
@@ -276,7 +276,7 @@ impl Primary<'_> {
 
     /// Opens the images of jobs that this role has not added.
     ///
-    /// A mirrored image that is gone ends no claim: the copy is then the only place where the guest's writes last.
+    /// A mirrored image that is gone ends no guarantee: the copy is then the only place where the guest's writes last.
     pub(super) fn open_mirrored_images(&mut self) {
         let Some(Mirrors { images, active, stamp, .. }) = &self.state.mirrors else { return };
         let source = Source::of_hypervisor(&self.directory(), images, stamp.as_ref());
@@ -297,7 +297,7 @@ impl Primary<'_> {
         self.disconnect();
     }
 
-    /// Accounts for the exit of a mirrored QEMU. A claim stays: the standby has every acknowledged write.
+    /// Accounts for the exit of a mirrored QEMU. A guarantee stays: the standby has every acknowledged write.
     fn end_run(&mut self) {
         self.send_last_checkpoint();
         self.disconnect();
@@ -320,7 +320,7 @@ impl Primary<'_> {
         self.unreadable = None;
         let activity = self.worker.activity();
         let is_cleaning_up = is_clean && activity == Activity::Other && !self.guest.has_allowed_start;
-        // The next hypervisor cannot have written yet if a claim has kept it from starting.
+        // The next hypervisor cannot have written yet if a guarantee has kept it from starting.
         let is_unchanged =
             !self.may_diverge() || self.guest.is_launcher_waiting || activity == Activity::Idle || is_cleaning_up;
         let stamp = self.source.as_ref().map_or_else(|| self.stamp().ok(), Source::stamp).filter(|_| is_unchanged);
@@ -334,7 +334,7 @@ impl Primary<'_> {
         }
     }
 
-    /// Ends a claim if the files of a stopped instance are edited. Damage does not, because the copy is all that is left.
+    /// Ends a guarantee if the files of a stopped instance are edited. Damage does not, because the copy is all that is left.
     fn watch_files(&mut self, stamp: Option<Stamp>) {
         let has = |is_meant: fn(&Replica) -> bool| self.replicas.iter().any(is_meant);
         let is_inherited = has(|replica| matches!(replica.guard, Guard::Inherited(_)));

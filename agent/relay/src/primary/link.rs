@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyState, Guard};
 use blixard_host::volumes::note::Note;
+use blixard_model::replication::{CopyState, Guard};
 use blixard_sys::error_chain;
 
 use super::Primary;
@@ -110,7 +110,7 @@ pub struct Backoff {
     failing_since: Option<Instant>,
     faults: u32,
     synced_at: Option<Instant>,
-    /// When a connection was last lost during a claim.
+    /// When a connection was last lost during a guarantee.
     lost_at: Option<Instant>,
     /// Whether the standby has failed or timed out, and no connection has worked for long since.
     has_failed: bool,
@@ -173,7 +173,7 @@ impl Primary<'_> {
         is_wanted.then_some(tracking)
     }
 
-    /// Returns whether a claim that has no connection keeps the guest waiting.
+    /// Returns whether a guarantee that has no connection keeps the guest waiting.
     fn is_stalled_by(&self, replica: &Replica) -> bool {
         match replica.guard {
             _ if replica.is_open() => false,
@@ -189,7 +189,7 @@ impl Primary<'_> {
         let wanted = self.wanted_link(&self.replicas[index]);
         let is_stalled = self.is_stalled_by(&self.replicas[index]);
         let replica = &mut self.replicas[index];
-        let is_claimed = !replica.guard.may_diverge();
+        let is_guaranteed = !replica.guard.may_diverge();
         if let Some(resync) = replica.connection.link_mut().and_then(|link| link.resync.as_mut()) {
             resync.take_turn(&lock(&self.worker.shared.resync_turns));
         }
@@ -206,7 +206,8 @@ impl Primary<'_> {
             },
             (Connection::Up(link), Some(tracking)) if link.tracking == tracking => {
                 let is_overdue = |(sent_at, purpose): &(Instant, Purpose)| {
-                    let is_awaited = is_claimed || matches!(purpose, Purpose::Guest(_) | Purpose::WriteBehind { .. });
+                    let is_awaited =
+                        is_guaranteed || matches!(purpose, Purpose::Guest(_) | Purpose::WriteBehind { .. });
                     now - *sent_at >= if is_awaited { timeout } else { RESPONSE_TIMEOUT }
                 };
                 if link.pending.iter().any(is_overdue) {
@@ -252,7 +253,7 @@ impl Primary<'_> {
 
     /// Opens the volumes for a connection, and returns their note.
     fn prepare_link(&mut self, index: usize, tracking: Tracking) -> Result<Note, String> {
-        // Opening damaged volumes for a new standby would end the claim of the previous one, which has them intact.
+        // Opening damaged volumes for a new standby would end the guarantee of the previous one, which has them intact.
         let is_replacing = self.replicas[index].guard.may_diverge() && !self.may_diverge();
         if let Some(damage) = self.damage.as_ref().filter(|_| is_replacing) {
             return Err(format!("the volumes are damaged: {damage}"));
@@ -266,7 +267,7 @@ impl Primary<'_> {
             self.reopen(tracking).map_err(|error| error_chain(&error))?;
         }
         if !self.replicas[index].guard.may_diverge() {
-            // A standby uses this note only for a resync, so a claim survives a disk from which it cannot be read.
+            // A standby uses this note only for a resync, so a guarantee survives a disk from which it cannot be read.
             return Ok(self.read_note().unwrap_or_default());
         }
         self.prepare_resync(tracking).map_err(|error| error_chain(&error))?;
@@ -347,7 +348,7 @@ impl Primary<'_> {
             replica.guard.invalidate();
             replica.disconnect();
         } else {
-            self.resume_claim(index);
+            self.resume_guarantee(index);
         }
     }
 
@@ -369,7 +370,7 @@ impl Primary<'_> {
     }
 
     /// Continues with a copy that lacks only the unanswered writes. QEMU sends those again once it has reconnected.
-    fn resume_claim(&mut self, index: usize) {
+    fn resume_guarantee(&mut self, index: usize) {
         let replica = &mut self.replicas[index];
         replica.dirty = Chunks::default();
         replica.stalled_since = None;

@@ -1,6 +1,6 @@
 //! Keeps the dirty chunks of a stopped instance across an orderly exit of the relay, as at a shutdown of its host.
 //!
-//! The record only shortens a resync, and never supports a claim: the standby must first confirm that its copy is still
+//! The record only shortens a resync, and never supports a guarantee: the standby must first confirm that its copy is still
 //! as their last connection has left it. See [`closed_lineage`](crate::wire::closed_lineage).
 
 use blixard_host::volumes::VolumesError;

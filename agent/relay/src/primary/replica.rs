@@ -4,9 +4,9 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyReport, CopyState, Denial, Guard, PrimaryOrder};
-use blixard_core::untrusted;
-use blixard_host::relay::{Progress, Status};
+use blixard_host::relay::{Progress, ReplicationStatus};
+use blixard_model::replication::{CopyReport, CopyState, Denial, Guard, PrimaryOrder};
+use blixard_model::untrusted;
 use blixard_sys::error_chain;
 
 use super::PROGRESS_INTERVAL;
@@ -60,9 +60,9 @@ pub struct Replica {
     pub position: Position,
     /// The [`closed_lineage`](crate::wire::closed_lineage) of the last connection that the standby has accepted.
     pub closed_lineage: Option<Lineage>,
-    /// Writes whose connection was lost while a claim was held.
+    /// Writes whose connection was lost while a guarantee was held.
     pub unanswered: Vec<PendingWrite>,
-    /// Since when a claim has kept the guest's writes from completing.
+    /// Since when a guarantee has kept the guest's writes from completing.
     pub stalled_since: Option<Instant>,
     /// Whether a pass has ended although the hypervisor is not mirrored.
     pub is_precopied: bool,
@@ -150,7 +150,7 @@ impl Replica {
         self.order.copy.is_current() && verification.is_none_or(Verification::is_scheduled)
     }
 
-    /// Returns whether the copy is claimed, and known to equal the volumes in every chunk.
+    /// Returns whether the copy is guaranteed, and known to equal the volumes in every chunk.
     pub fn is_equal(&self) -> bool {
         matches!(self.guard, Guard::Held(_))
             && self.dirty.count() == 0
@@ -184,7 +184,7 @@ impl Replica {
 
     /// Leaves a write to the next resync.
     pub fn skip(&mut self, write: Write, source: Option<&Source>) {
-        assert_eq!(self.guard, Guard::Free, "a claim forbids this");
+        assert_eq!(self.guard, Guard::Free, "a guarantee forbids this");
         if let Some(source) = source {
             self.dirty.insert(source.chunks_of(write.extent));
         }
@@ -213,7 +213,7 @@ impl Replica {
         }
     }
 
-    /// Handles a network error. A claim survives one, if the standby is back within `stall_timeout`.
+    /// Handles a network error. A guarantee survives one, if the standby is back within `stall_timeout`.
     pub fn lose_link(&mut self, error: &io::Error, stall_timeout: Duration) {
         let was_open = self.is_open();
         self.disconnect();
@@ -288,7 +288,7 @@ impl Replica {
         })
     }
 
-    /// Returns what the cluster has yet to learn about a copy that is not claimed.
+    /// Returns what the cluster has yet to learn about a copy that is not guaranteed.
     pub fn outcome(&self) -> Option<CopyReport> {
         let order = &self.order;
         match &self.error {
@@ -301,7 +301,7 @@ impl Replica {
     }
 
     /// Returns the progress and the error.
-    pub fn status(&mut self, source: Option<&Source>) -> Status {
+    pub fn status(&mut self, source: Option<&Source>) -> ReplicationStatus {
         let now = Instant::now();
         let resync = self.connection.link().and_then(|link| link.resync.as_ref()).zip(source);
         let progress = resync.map(|(resync, source)| {
@@ -309,11 +309,11 @@ impl Replica {
             (now, Progress { remaining_bytes, total_bytes: source.bytes() }, self.sent_bytes)
         });
         self.progress = progress.and(self.progress.filter(|(at, ..)| now - *at < PROGRESS_INTERVAL)).or(progress);
-        Status {
+        ReplicationStatus {
             progress: self.progress.map(|(_, progress, _)| progress),
             sent_bytes: self.progress.map_or(self.sent_bytes, |(.., sent_bytes)| sent_bytes),
             error: self.error.clone(),
-            ..Status::default()
+            ..ReplicationStatus::default()
         }
     }
 }

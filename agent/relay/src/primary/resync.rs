@@ -106,7 +106,7 @@ impl Resync {
 
     /// Returns whether a guest's write that follows `pending` requests may complete without its response.
     ///
-    /// The response to [`Request::Finish`] starts a claim, and covers only the writes that were sent before it.
+    /// The response to [`Request::Finish`] starts a guarantee, and covers only the writes that were sent before it.
     pub fn may_write_behind(&self, pending: usize, now: Instant) -> bool {
         !self.is_finishing && pending < self.write_behind.limit(now)
     }

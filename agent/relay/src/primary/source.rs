@@ -9,7 +9,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use blixard_core::types::{Generation, InstanceId};
 use blixard_host::files::FileIdentity;
 use blixard_host::runner::SCRATCH;
 use blixard_host::shell::word;
@@ -17,6 +16,7 @@ use blixard_host::volumes::checksum::is_zero;
 use blixard_host::volumes::dedicated::is_reserved;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::{VolumeDir, VolumesError};
+use blixard_model::types::{Generation, InstanceId};
 use serde::{Deserialize, Serialize};
 
 use crate::chunks::{CHUNK_BYTES, covering};

@@ -1,15 +1,15 @@
 //! Lets launchers start the hypervisor, and resumes a guest that has started paused.
 //!
-//! A paused start needs no quorum and ends no claim. The guest is *held* until its mirrors are attached and its volumes
+//! A paused start needs no quorum and ends no guarantee. The guest is *held* until its mirrors are attached and its volumes
 //! are known to equal the copy, or else until the cluster has recorded the copy as out of sync. A file in the run
 //! directory records the hold, for the next relay and for whatever else might resume the guest.
 
 use std::os::unix::net::UnixStream;
 
-use blixard_core::replication::Guard;
 use blixard_host::relay::{Response, write_line};
 use blixard_host::run_dir;
 use blixard_host::volumes::watch::Event;
+use blixard_model::replication::Guard;
 use blixard_sys::error_chain;
 
 use super::Primary;
@@ -22,7 +22,7 @@ impl Primary<'_> {
         let path = self.worker.settings().run_dir.vm_awaits_mirror(&self.worker.instance);
         // A relay that cannot see the unit would never find its QEMU.
         let can_resume = !self.replicas.is_empty() && self.worker.activity() != Activity::Idle;
-        if can_resume && self.are_claims_intact() && self.store() && run_dir::write(&path, &()).is_ok() {
+        if can_resume && self.are_guarantees_intact() && self.store() && run_dir::write(&path, &()).is_ok() {
             self.guest.is_held = true;
             _ = write_line(&launcher, &self.record_start(Response::StartPaused));
         } else {
@@ -30,8 +30,8 @@ impl Primary<'_> {
         }
     }
 
-    /// Returns false if the volumes have changed during a claim. A restore must be recorded before it can succeed.
-    fn are_claims_intact(&mut self) -> bool {
+    /// Returns false if the volumes have changed during a guarantee. A restore must be recorded before it can succeed.
+    fn are_guarantees_intact(&mut self) -> bool {
         let stamp = self.stamp().ok();
         if self.state.stamp.is_none() && self.replicas.iter().all(|one| matches!(one.guard, Guard::Inherited(_))) {
             self.state.stamp.clone_from(&stamp);

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Instant;
 
-use blixard_core::replication::Guard;
+use blixard_model::replication::Guard;
 use blixard_sys::error_chain;
 
 use super::Primary;
@@ -83,7 +83,7 @@ impl Primary<'_> {
         self.replicas.iter().all(Replica::accepts_writes)
     }
 
-    /// Moves data in both directions. Returns whether a connection or a claim has changed.
+    /// Moves data in both directions. Returns whether a connection or a guarantee has changed.
     pub(super) fn transfer(&mut self) -> bool {
         let phases = |primary: &Self| {
             let is_connected = primary.guest.server.as_ref().is_some_and(Server::has_clients);
@@ -210,7 +210,7 @@ impl Primary<'_> {
             }
             (Purpose::Finish, _) => {
                 link.resync = None;
-                self.claim(index);
+                self.guarantee(index);
             }
             (Purpose::Hello(_) | Purpose::Other, _) => {}
         }

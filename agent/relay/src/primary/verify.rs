@@ -9,10 +9,10 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::Guard;
-use blixard_core::types::Timestamp;
 use blixard_host::relay::{Comparison, Progress, Response, write_line};
 use blixard_host::shell::word;
+use blixard_model::replication::Guard;
+use blixard_model::types::Timestamp;
 use blixard_sys::{error_chain, wall_clock};
 
 use super::guest::Tracking;

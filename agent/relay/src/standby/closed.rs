@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::replication::Content;
 use blixard_host::volumes::watch::{Fingerprint, fingerprints};
+use blixard_model::replication::Content;
 use serde::{Deserialize, Serialize};
 
 use super::Copy;

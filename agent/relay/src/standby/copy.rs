@@ -15,16 +15,15 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::UNIX_EPOCH;
 
-use blixard_core::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
-use blixard_core::types::{Attempt, Generation, Hash, Timestamp};
-use blixard_host::files::FileIdentity;
-use blixard_host::files::open_file;
 use blixard_host::files::space::SpaceError;
+use blixard_host::files::{FileIdentity, open_file};
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::set_aside::Reason;
 use blixard_host::volumes::watch::Fork;
+use blixard_model::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
+use blixard_model::types::{Attempt, Generation, Hash, Timestamp};
 use blixard_sys::{durable, wall_clock};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -230,7 +229,7 @@ impl Copy {
         self.overwrite(Stored { note, is_temporary, has_remains, ..Stored::default() });
     }
 
-    /// Replaces a record that claims too much. If the disk cannot store the new one, the copy has none.
+    /// Replaces a record that overstates what the copy has. If the disk cannot store the new one, the copy has none.
     pub fn overwrite(&mut self, stored: Stored) {
         if self.update(|known| known.clone_from(&stored)).is_err() {
             _ = fs::remove_file(self.directory.join(RECORD));

@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{Content, CopyRecord};
-use blixard_core::types::Timestamp;
+use blixard_model::replication::{Content, CopyRecord};
+use blixard_model::types::Timestamp;
 
 use super::Copy;
 

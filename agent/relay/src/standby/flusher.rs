@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use blixard_core::types::Attempt;
+use blixard_model::types::Attempt;
 
 use super::position::PositionFile;
 use crate::service::lock;

@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use blixard_core::types::Attempt;
 use blixard_host::files::open_file;
+use blixard_model::types::Attempt;
 use blixard_sys::durable;
 use rustix::fs::OFlags;
 

@@ -7,13 +7,12 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{Content, CopyMode, Denial};
-use blixard_core::types::{Attempt, Timestamp};
-use blixard_host::files::FileIdentity;
-use blixard_host::files::open_file;
 use blixard_host::files::space::ensure_free;
+use blixard_host::files::{FileIdentity, open_file};
 use blixard_host::volumes::copy::disable_copy_on_write;
 use blixard_host::volumes::note::Note;
+use blixard_model::replication::{Content, CopyMode, Denial};
+use blixard_model::types::{Attempt, Timestamp};
 use blixard_sys::{error_chain, wall_clock};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Advice, OFlags, fadvise};

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use blixard_core::replication::{CopyMode, CopyRecord};
-use blixard_core::types::Attempt;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::set_aside::{Reason, SetAside};
+use blixard_model::replication::{CopyMode, CopyRecord};
+use blixard_model::types::Attempt;
 
 use super::copy::{Copy, CopyError, Stored, identities};
 use crate::wire::ImageSpec;

@@ -7,11 +7,11 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{Authority, generate_cluster_id};
-use blixard_core::migration;
-use blixard_core::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
-use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
 use blixard_host::relay::{diverge, start, verify};
 use blixard_host::runner::script::qemu::StartMode;
+use blixard_model::migration;
+use blixard_model::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
+use blixard_model::types::{Attempt, Generation, NodeId, Timestamp};
 use blixard_relay::qemu::Activity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 

@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use blixard_core::migration::{Order, Step};
-use blixard_core::replication::{CopyReport, CopyState};
-use blixard_core::types::Hash;
 use blixard_host::runner::script::qemu::StartMode;
+use blixard_model::migration::{Order, Step};
+use blixard_model::replication::{CopyReport, CopyState};
+use blixard_model::types::Hash;
 use blixard_relay::qemu::Activity;
 
 use crate::cluster::Cluster;
@@ -265,17 +265,17 @@ fn a_previous_standby_gets_every_write_until_its_successor_is_in_sync() {
     cluster.replace_standby(2);
     cluster.record.bandwidth_mib = std::num::NonZeroU32::new(4);
     cluster.has_quorum = false;
-    let has_claimed =
+    let has_guaranteed =
         |cluster: &Cluster| cluster.primary().status().report == Some((cluster.record.attempt, CopyReport::InSync));
     for round in 0.. {
-        let was_claimed = has_claimed(&cluster);
+        let was_guaranteed = has_guaranteed(&cluster);
         cluster.write(round % 8 * MIB, Change::Data(pattern(round, 4096)));
         assert_eq!(Images::of(&cluster.hosts[1].copy("")), cluster.volumes());
-        if was_claimed {
+        if was_guaranteed {
             break;
         }
     }
-    // Both claims outlast the relay.
+    // Both guarantees outlast the relay.
     cluster.hosts[0].stop_relay();
     cluster.hosts[0].start_relay();
     cluster.write(0, Change::Data(pattern(1, 8192)));
@@ -302,7 +302,7 @@ fn a_guest_does_not_wait_for_a_drained_standby_that_has_gone() {
 
 #[test]
 fn a_resync_after_a_crash_of_the_standby_reads_only_the_last_writes() {
-    let mut cluster = Cluster::new(blixard_core::replication::CopyMode::Replica, 4);
+    let mut cluster = Cluster::new(blixard_model::replication::CopyMode::Replica, 4);
     cluster.start_guest();
     cluster.wait_for_copy(CopyState::InSync);
     // A new relay does not count the first copy among the unsynced writes.

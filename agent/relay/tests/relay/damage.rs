@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 use std::{fs, thread};
 
-use blixard_core::replication::{CopyMode, CopyState};
-use blixard_core::types::Generation;
 use blixard_host::relay::verify;
 use blixard_host::volumes::set_aside::Reason;
+use blixard_model::replication::{CopyMode, CopyState};
+use blixard_model::types::Generation;
 
 use crate::cluster::Cluster;
 use crate::guest::{Change, SEED};
@@ -112,7 +112,7 @@ fn a_restarted_relay_resyncs_an_image_that_was_put_back() {
 }
 
 #[test]
-fn a_restarted_relay_ends_its_claim_if_an_image_without_a_mirror_is_gone() {
+fn a_restarted_relay_ends_its_guarantee_if_an_image_without_a_mirror_is_gone() {
     let mut cluster = Cluster::new(CopyMode::Replica, 2);
     edit(&cluster.primary().volume(SEED), 0, &pattern(1, 4096));
     cluster.start_guest();

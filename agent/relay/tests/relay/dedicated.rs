@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use blixard_core::replication::{CopyMode, CopyState};
+use blixard_model::replication::{CopyMode, CopyState};
 
 use crate::cluster::Cluster;
 use crate::host::Host;

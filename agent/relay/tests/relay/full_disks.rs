@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use blixard_core::replication::{CopyMode, CopyState};
 use blixard_host::volumes::set_aside::Reason;
+use blixard_model::replication::{CopyMode, CopyState};
 
 use crate::cluster::Cluster;
 use crate::guest::Change;

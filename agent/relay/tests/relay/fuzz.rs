@@ -6,7 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 
-use blixard_core::replication::{CopyMode, CopyState};
+use blixard_model::replication::{CopyMode, CopyState};
 use blixard_relay::wire::{Extent, Hello, ImageSpec, Request, Response};
 use fastrand::Rng;
 

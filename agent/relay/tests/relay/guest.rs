@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
-use blixard_core::types::InstanceId;
 use blixard_host::hypervisor::qmp::{self, Monitor};
+use blixard_model::types::InstanceId;
 use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, NBD_SOCKET};
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -34,7 +34,7 @@ pub enum Change {
     IgnoredDiscard(u64),
 }
 
-pub struct Guest {
+pub struct FakeGuest {
     directory: PathBuf,
     activity: Mutex<Activity>,
     exited: Condvar,
@@ -65,7 +65,7 @@ pub fn handshake(image: &str) -> Vec<u8> {
     .concat()
 }
 
-impl Guest {
+impl FakeGuest {
     pub fn new(directory: PathBuf) -> Self {
         Self {
             directory,
@@ -181,7 +181,7 @@ impl Guest {
     }
 }
 
-impl Hypervisors for Guest {
+impl Hypervisors for FakeGuest {
     fn activity(&self, _: &InstanceId) -> Activity {
         *self.activity.lock().unwrap()
     }

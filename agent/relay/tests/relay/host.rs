@@ -12,22 +12,22 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use blixard_cluster::pki::NodeIdentity;
-use blixard_core::migration;
-use blixard_core::replication::Order;
-use blixard_core::types::Hash;
 use blixard_host::account::AccountIds;
-use blixard_host::relay::{OrdersFile, Request, Status, statuses, write_line};
+use blixard_host::relay::{OrdersFile, ReplicationStatus, Request, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::set_aside::Reason;
 use blixard_host::volumes::watch::Watch;
+use blixard_model::migration;
+use blixard_model::replication::Order;
+use blixard_model::types::Hash;
 use blixard_relay::{Relay, Settings};
 use blixard_testkit::address::free_address;
 use rustix::event::{PollFd, PollFlags, poll};
 use tempfile::TempDir;
 
 use crate::cluster::POLL_INTERVAL;
-use crate::guest::Guest;
+use crate::guest::FakeGuest;
 use crate::instance;
 
 pub struct Host {
@@ -36,7 +36,7 @@ pub struct Host {
     pub volumes: VolumeDir,
     pub address: SocketAddr,
     pub identity: NodeIdentity,
-    pub guest: Arc<Guest>,
+    pub guest: Arc<FakeGuest>,
     pub boot: Hash,
     /// Applies from the relay's next start.
     pub stall_timeout: Duration,
@@ -111,7 +111,7 @@ impl Host {
         volumes.create().unwrap();
         Self {
             control: UnixListener::bind(run_dir.relay_socket()).unwrap(),
-            guest: Arc::new(Guest::new(volumes.path("db-0"))),
+            guest: Arc::new(FakeGuest::new(volumes.path("db-0"))),
             directory,
             run_dir,
             volumes,
@@ -187,7 +187,7 @@ impl Host {
         _ = watcher.read(&mut [0; 256]);
     }
 
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ReplicationStatus {
         statuses(&self.run_dir).remove(&instance()).unwrap_or_default()
     }
 

@@ -27,7 +27,7 @@ const MIB: u64 = 1 << 20;
 /// The image that every cluster starts with.
 const DATA: &str = "data.img";
 
-fn instance() -> blixard_core::types::InstanceId {
+fn instance() -> blixard_model::types::InstanceId {
     "db-0".parse().unwrap()
 }
 

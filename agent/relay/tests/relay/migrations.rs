@@ -5,15 +5,15 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{Authority, generate_cluster_id};
-use blixard_core::manifest::MigrationPolicy;
-use blixard_core::migration::{Failure, Order, Report, Step};
-use blixard_core::types::{Attempt, NodeId, StorePath};
-use blixard_core::unit::Incoming;
 use blixard_host::guest::saved_files;
-use blixard_host::migration::{MigrationHold, Status, held_for, statuses};
+use blixard_host::migration::{MigrationHold, MigrationStatus, held_for, statuses};
 use blixard_host::runner::Runner;
 use blixard_host::runner::script::boot_files::BootFiles;
 use blixard_host::{relay, run_dir};
+use blixard_model::manifest::MigrationPolicy;
+use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::types::{Attempt, NodeId, StorePath};
+use blixard_model::unit::Incoming;
 use serde_json::json;
 
 use crate::cluster::TIMEOUT;
@@ -182,7 +182,7 @@ fn a_relay_without_orders_resumes_what_its_predecessor_has_sent_unless_that_is_o
         source.stop_relay();
         source.guest.qemu.machine().state = "postmigrate";
         let status = source.run_dir.migration_status(&instance());
-        run_dir::write(&status, &Status::default()).unwrap();
+        run_dir::write(&status, &MigrationStatus::default()).unwrap();
         if is_held {
             run_dir::write(&source.run_dir.vm_hold(&instance()), &MigrationHold::Sent(ATTEMPT)).unwrap();
         }
@@ -325,7 +325,7 @@ fn a_guest_with_damaged_volumes_does_not_migrate() {
     let source = &mut Pair::new().source;
     source.order_step(Step::Check);
     source.wait_for_report(|report| matches!(report, Report::Checked(_)));
-    let status = relay::Status { damage: Some("data.img is missing".to_owned()), ..<_>::default() };
+    let status = relay::ReplicationStatus { damage: Some("data.img is missing".to_owned()), ..<_>::default() };
     run_dir::write(&source.run_dir.relay_status(&instance()), &status).unwrap();
     source.write_orders(None, Some(Order { attempt: Attempt(8), copy: Some(ATTEMPT), step: Step::Check }));
     assert_eq!(source.wait_for_failure(), "its volumes are damaged: data.img is missing");

@@ -6,8 +6,8 @@ use std::os::unix::fs::symlink;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyMode, CopyState};
-use blixard_core::types::{Generation, Timestamp};
+use blixard_model::replication::{CopyMode, CopyState};
+use blixard_model::types::{Generation, Timestamp};
 
 use crate::cluster::Cluster;
 use crate::guest::Change;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use blixard_core::replication::{CopyMode, CopyState};
-use blixard_core::types::Hash;
+use blixard_model::replication::{CopyMode, CopyState};
+use blixard_model::types::Hash;
 
 use crate::cluster::Cluster;
 use crate::host::{Host, Images, edit, resize};

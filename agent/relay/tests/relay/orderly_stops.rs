@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use blixard_core::replication::CopyState;
-use blixard_core::types::Hash;
 use blixard_host::run_dir;
 use blixard_host::volumes::set_aside::Reason;
 use blixard_host::volumes::watch::Event;
+use blixard_model::replication::CopyState;
+use blixard_model::types::Hash;
 use blixard_relay::qemu::Activity;
 use blixard_relay::wire::{Content, Response};
 use serde_json::Value;
@@ -202,7 +202,7 @@ fn any_change_after_an_orderly_stop_needs_a_comparison() {
 }
 
 #[test]
-fn a_claim_does_not_continue_on_the_record_of_the_primary_alone() {
+fn a_guarantee_does_not_continue_on_the_record_of_the_primary_alone() {
     let mut cluster = marked();
     cluster.stop_guest();
     stop_relays(&mut cluster);

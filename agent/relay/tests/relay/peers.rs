@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::pki::{Authority, Clock, Issued, generate_cluster_id, member_server, unverified_client};
-use blixard_core::replication::{CopyMode, CopyState, Denial};
-use blixard_core::types::{Attempt, ClusterEpoch, NodeId};
+use blixard_model::replication::{CopyMode, CopyState, Denial};
+use blixard_model::types::{Attempt, ClusterEpoch, NodeId};
 use blixard_relay::wire::{Hello, PROTOCOL, Response};
 use rustls::{ServerConnection, StreamOwned};
 

@@ -5,10 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use blixard_core::migration::{BlockedReason, Failure};
-use blixard_core::replication::{CopyMode, Denial};
-use blixard_core::types::{Attempt, BootTime};
 use blixard_host::files::FileIdentity;
+use blixard_model::migration::{BlockedReason, Failure};
+use blixard_model::replication::{CopyMode, Denial};
+use blixard_model::types::{Attempt, BootTime};
 use blixard_relay::migration::wire as migration;
 use blixard_relay::wire::{
     self, Content, Durability, Extent, Hello, ImageSpec, Position, Proof, Receipt, Request, Response,
@@ -100,7 +100,7 @@ fn the_name_of_a_closed_copy_keeps_its_released_value() {
 #[test]
 fn the_messages_of_a_migration_keep_their_released_bytes() {
     let booted = "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-db-0".parse().unwrap();
-    let guest = migration::Guest { booted, cpu: [("leaf".to_owned(), 1 << 31)].into() };
+    let guest = migration::GuestProfile { booted, cpu: [("leaf".to_owned(), 1 << 31)].into() };
     let hello = migration::Hello { instance: instance(), attempt: Attempt(300), guest };
     let messages = [migration::Message::Stream, migration::Message::End(BootTime(1 << 40))];
     let failures = [

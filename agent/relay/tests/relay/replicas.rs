@@ -6,10 +6,10 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use blixard_core::replication::{CopyMode, CopyReport, CopyState};
-use blixard_core::types::Hash;
 use blixard_host::relay::{Request, write_line};
 use blixard_host::runner::declared_volumes::DeclaredVolume;
+use blixard_model::replication::{CopyMode, CopyReport, CopyState};
+use blixard_model::types::Hash;
 use blixard_relay::qemu::NBD_SOCKET;
 
 use crate::cluster::Cluster;
@@ -67,7 +67,7 @@ fn a_write_waits_for_a_silent_standby_until_the_cluster_has_ended_the_attempt() 
 }
 
 #[test]
-fn a_restart_of_either_relay_keeps_the_claim_and_the_write_in_progress() {
+fn a_restart_of_either_relay_keeps_the_guarantee_and_the_write_in_progress() {
     for host in [0, 1] {
         let mut cluster = Cluster::replicated(2);
         let attempt = cluster.record.attempt;

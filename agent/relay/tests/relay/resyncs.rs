@@ -1,12 +1,11 @@
 //! What a resync compares and sends.
 
-use std::fs;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::{fs, thread};
 
-use blixard_core::replication::{CopyMode, CopyState};
+use blixard_model::replication::{CopyMode, CopyState};
 
 use crate::cluster::Cluster;
 use crate::guest::Change;

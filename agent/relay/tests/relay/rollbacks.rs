@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use blixard_core::replication::{CopyMode, CopyState};
-use blixard_core::types::Hash;
+use blixard_model::replication::{CopyMode, CopyState};
+use blixard_model::types::Hash;
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
@@ -114,7 +114,7 @@ fn a_snapshot_that_lacks_only_the_last_write_gets_it_again() {
 }
 
 #[test]
-fn a_standby_that_returns_before_its_copy_is_out_of_sync_ends_the_claim() {
+fn a_standby_that_returns_before_its_copy_is_out_of_sync_ends_the_guarantee() {
     for restarts_primary in [false, true] {
         let mut cluster = replicated(CopyMode::SyncedReplica);
         let snapshot = Snapshot::take(&cluster);
@@ -167,7 +167,7 @@ fn a_damaged_position_costs_a_comparison_and_no_data() {
 }
 
 #[test]
-fn a_rollback_under_a_running_relay_ends_the_claim() {
+fn a_rollback_under_a_running_relay_ends_the_guarantee() {
     let mut cluster = replicated(CopyMode::Replica);
     let snapshot = Snapshot::take(&cluster);
     cluster.write(0, Change::Data(pattern(1, 4096)));

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyMode, CopyState};
 use blixard_host::volumes::note::Note;
+use blixard_model::replication::{CopyMode, CopyState};
 use blixard_relay::wire::{Extent, Request, Response};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use blixard_core::replication::{CopyMode, CopyState};
-use blixard_core::types::Timestamp;
 use blixard_host::relay::{Comparison, RelayError, verify};
 use blixard_host::volumes::set_aside::Reason;
+use blixard_model::replication::{CopyMode, CopyState};
+use blixard_model::types::Timestamp;
 
 use crate::cluster::Cluster;
 use crate::guest::Change;

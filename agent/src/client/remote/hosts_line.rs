@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use blixard_cluster::pki::user::UserError;
-use blixard_core::limits;
-use blixard_core::types::Address;
+use blixard_model::limits;
+use blixard_model::types::Address;
 use blixard_proto::api as proto;
 use blixard_sys::input;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_core::types::Address;
+use blixard_model::types::Address;
 use blixard_proto::api as proto;
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::client::is_unreachable;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::types::NodeName;
 use blixard_daemon::config::Config;
+use blixard_model::types::NodeName;
 
 /// Returns the host that bootstraps the cluster.
 ///

@@ -1,8 +1,8 @@
 //! Placement preferences that match no host, and so have no effect. They are usually typing errors.
 
-use blixard_core::manifest::Manifest;
-use blixard_core::untrusted::escape;
 use blixard_daemon::config::Config;
+use blixard_model::manifest::Manifest;
+use blixard_model::untrusted::escape;
 
 pub fn warnings(manifest: &Manifest, hosts: &[Config]) -> Vec<String> {
     let values = |key: &str| hosts.iter().filter_map(|host| host.node.labels.get(key)).collect::<Vec<_>>();

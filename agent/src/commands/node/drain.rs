@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::{Availability, InstanceState, StandbyPurpose, VolumeOperation};

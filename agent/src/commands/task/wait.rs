@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::TaskState;
 

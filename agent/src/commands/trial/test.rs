@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use futures_util::future::try_join_all;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::process::ExitCode;
 
-use blixard_core::types::VmName;
+use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use futures_util::stream::{self, StreamExt as _};
 

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use blixard_core::types::{CheckTiming, CheckTimings};
+use blixard_model::types::{CheckTiming, CheckTimings};
 use clap::Args;
 
 use super::create::timeout_seconds;

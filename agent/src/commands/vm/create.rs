@@ -2,8 +2,8 @@
 
 use std::num::{NonZeroU16, NonZeroU32};
 
-use blixard_core::manifest::{DiskLimits, VmSpec};
-use blixard_core::types::{
+use blixard_model::manifest::{DiskLimits, VmSpec};
+use blixard_model::types::{
     Failover, HealthCheck, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName,
 };
 use clap::Args;

@@ -5,8 +5,8 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use blixard_core::types::NodeName;
 use blixard_daemon::new_volumes::VolumeWait;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::{InstanceState, MigrationPhase};

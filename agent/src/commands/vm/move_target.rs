@@ -18,7 +18,7 @@ pub(super) struct Target {
 /// Chooses the targets of one command, and counts the memory of earlier choices as used.
 #[derive(Default)]
 pub(super) struct TargetChooser {
-    claimed_mib: BTreeMap<String, u64>,
+    assigned_mib: BTreeMap<String, u64>,
 }
 
 impl TargetChooser {
@@ -31,7 +31,7 @@ impl TargetChooser {
         let explained =
             explained.iter().find(is_own).ok_or_else(|| CliError::Removed { name: instance.name.clone() })?;
         let target = self.best(explained, &nodes)?;
-        *self.claimed_mib.entry(target.host.clone()).or_default() += instance.memory_mib;
+        *self.assigned_mib.entry(target.host.clone()).or_default() += instance.memory_mib;
         Ok(target)
     }
 
@@ -49,7 +49,7 @@ impl TargetChooser {
         }
         let free_mib = |host: &String| {
             let memory = nodes.iter().find(|node| node.name == *host).and_then(|node| node.worker.as_ref()?.memory_mib);
-            memory.unwrap_or_default().free.saturating_sub(self.claimed_mib.get(host).copied().unwrap_or_default())
+            memory.unwrap_or_default().free.saturating_sub(self.assigned_mib.get(host).copied().unwrap_or_default())
         };
         if let Some(host) = eligible().min_by_key(|host| Reverse(free_mib(host))) {
             let why = format!("the eligible host with the most free memory ({} MiB)", free_mib(host));

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_core::types::VmName;
 use blixard_daemon::power_off::power_off;
 use blixard_daemon::vm_start::start_vm;
+use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;

@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{InstanceId, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::AdoptError;
@@ -15,6 +14,7 @@ use blixard_host::import::adopt::unit::StoppedUnit;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::progress::Progress;
+use blixard_model::types::{InstanceId, VmName};
 use blixard_sys::error_chain;
 use blixard_volume_job::invalidate_copy;
 use clap::Args;

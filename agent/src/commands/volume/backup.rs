@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::types::NodeName;
 use blixard_daemon::volume_jobs::JobId;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use clap::Args;

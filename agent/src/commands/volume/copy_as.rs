@@ -1,6 +1,6 @@
 //! `--as` and `--replace`, with which a restore or rollback gives the volumes to another VM.
 
-use blixard_core::types::VmName;
+use blixard_model::types::VmName;
 use blixard_proto::api::Freshness;
 use blixard_proto::state::{VolumeOperation, VolumeState};
 use clap::Args;

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::declaration::volume_declaration;
@@ -11,6 +10,7 @@ use blixard_host::import::{BOOT_DISK, ImportError, ImportRequest, Selection, pre
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::types::{InstanceId, NodeName, VmName};
 use blixard_proto::api as proto;
 use blixard_volume_job::{invalidate_copy, obstacle_to_new_volumes};
 use clap::Args;

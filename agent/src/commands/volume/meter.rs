@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use blixard_core::untrusted::escape;
 use blixard_host::volumes::progress::{Progress, Step};
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_volume_job::{PreparedJob, progress_of};
 use tokio::signal::unix::{SignalKind, signal};

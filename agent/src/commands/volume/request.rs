@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{InstanceId, NodeName};
 use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::JobId;
 use blixard_daemon::volume_jobs::host::substitute;
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation, VolumeState};
 use blixard_sys::ErrorText;

@@ -1,8 +1,8 @@
 //! `blixard volume delete-copy` and `restore-copy`.
 
-use blixard_core::types::NodeName;
 use blixard_daemon::volume_jobs::JobId;
 use blixard_host::volumes::set_aside::instance_of;
+use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;

@@ -1,6 +1,6 @@
 //! `blixard volume snapshot`, `snapshots`, `rollback` and `delete-snapshot`, and `blixard vm rollback --volumes`.
 
-use blixard_core::types::{NodeName, VmName};
+use blixard_model::types::{NodeName, VmName};
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;

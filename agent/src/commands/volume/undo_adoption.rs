@@ -1,11 +1,11 @@
 //! `blixard vm adopt --undo`: lets microvm.nix start an adopted VM again, once the cluster cannot run it.
 
-use blixard_core::types::VmName;
 use blixard_daemon::config::Config;
 use blixard_host::import::adopt::AdoptError;
 use blixard_host::import::adopt::record::AdoptionRecord;
 use blixard_host::import::adopt::source::SourceName;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 
 use crate::client::lookup::status_at;

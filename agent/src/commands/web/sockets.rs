@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse as _, Response};
 use blixard_cluster::pki::random;
-use blixard_core::types::Hash;
+use blixard_model::types::Hash;
 use futures_util::{SinkExt as _, StreamExt as _};
 use http::{StatusCode, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_sys::amounts::count;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use blixard_cluster::pki::{ExpectedPeer, NodeIdentity, member_client};
 use blixard_cluster::store::Store;
-use blixard_core::command::{self, Command, Entry, Reply, Request};
 use blixard_core::state::SESSION_WINDOW;
-use blixard_core::types::{ClientId, Timestamp};
 use blixard_daemon::enrollment::Enrollment;
 use blixard_history::{Change, Presence, Response};
+use blixard_model::command::{self, Command, Entry, Reply, Request};
+use blixard_model::types::{ClientId, Timestamp};
 use blixard_proto::peer as proto;
 use fastrand::Rng;
 use hyper_util::rt::TokioIo;

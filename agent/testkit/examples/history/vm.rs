@@ -1,8 +1,8 @@
 //! Represents a register as a VM.
 
-use blixard_core::manifest::VmSpec;
-use blixard_core::types::Hypervisor;
 use blixard_history::{Change, Presence};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::Hypervisor;
 use blixard_proto::api::ERROR_CODE;
 use tonic::Status;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::command::{Command, Entry};
-use blixard_core::manifest::Manifest;
 use blixard_core::state::{RowChange, State, Table};
-use blixard_core::types::{Failover, Generation, Level, NodeId};
+use blixard_model::command::{Command, Entry};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Failover, Generation, Level, NodeId};
 
 use super::bytes::Bytes;
 use crate::samples::{

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use blixard_core::driver::{
     Checkpoint, Membership, MembershipChange, Message, ReadyBatch, RefusedMessage, Role, Settings, announced_snapshot,
 };
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 use raft::eraftpb::MessageType;
 
 use super::bytes::Bytes;

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::driver::{
-    Committed, Driver, Message, Recovered, RefusedMessage, Role, Settings, SoftState, Status, announced_snapshot, wire,
+    Committed, Driver, DriverStatus, Message, Recovered, RefusedMessage, Role, Settings, SoftState, announced_snapshot,
+    wire,
 };
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 use raft::eraftpb::MessageType;
 
 use super::disk::Disk;
@@ -44,12 +45,12 @@ impl Invariants {
     }
 
     /// Records a snapshot that will replace everything committed so far.
-    pub fn replaced(&mut self, status: &Status) {
+    pub fn replaced(&mut self, status: &DriverStatus) {
         self.replaced = status.commit;
     }
 
     /// Records a snapshot that was fetched completely and will be acknowledged.
-    pub fn fetched(&mut self, status: &Status) {
+    pub fn fetched(&mut self, status: &DriverStatus) {
         self.acknowledges(status.term, status.commit);
     }
 
@@ -59,7 +60,7 @@ impl Invariants {
     }
 
     /// Records and checks a message that was passed to Raft. `before` is the status before the message.
-    pub fn received(&mut self, before: &Status, disk: &Disk, message: &Message) {
+    pub fn received(&mut self, before: &DriverStatus, disk: &Disk, message: &Message) {
         assert_eq!(message.to, OWN, "{message:?}");
         Self::check_sender_is_leader(before, message);
         self.check_committed_entries_unchanged(before, disk, message);
@@ -69,14 +70,14 @@ impl Invariants {
         }
     }
 
-    fn check_sender_is_leader(before: &Status, message: &Message) {
+    fn check_sender_is_leader(before: &DriverStatus, message: &Message) {
         let orders = [MessageType::MsgReadIndexResp, MessageType::MsgTimeoutNow].map(i32::from);
         if orders.contains(&message.msg_type) && message.term >= before.term {
             assert_eq!(before.soft.leader, Some(RaftId(message.from)), "{message:?}");
         }
     }
 
-    fn check_committed_entries_unchanged(&self, before: &Status, disk: &Disk, message: &Message) {
+    fn check_committed_entries_unchanged(&self, before: &DriverStatus, disk: &Disk, message: &Message) {
         if message.term < before.term || message.msg_type != i32::from(MessageType::MsgAppend) {
             return;
         }
@@ -88,7 +89,7 @@ impl Invariants {
         }
     }
 
-    fn check_commit_within_acknowledged(&mut self, before: &Status, message: &Message) {
+    fn check_commit_within_acknowledged(&mut self, before: &DriverStatus, message: &Message) {
         if message.term < before.term {
             return;
         }
@@ -102,19 +103,19 @@ impl Invariants {
     }
 
     /// Checks the status invariants after a step.
-    pub fn check(&mut self, status: &Status) {
+    pub fn check(&mut self, status: &DriverStatus) {
         Self::check_index_order(status);
         self.check_one_leader_per_term(status);
         self.check_leader_has_majority(status);
         self.check_term_and_commit_monotonic(status);
     }
 
-    fn check_index_order(status: &Status) {
-        let Status { applied, commit, last_index, .. } = *status;
+    fn check_index_order(status: &DriverStatus) {
+        let DriverStatus { applied, commit, last_index, .. } = *status;
         assert!(applied <= commit && commit <= last_index, "{status:?}");
     }
 
-    fn check_one_leader_per_term(&mut self, status: &Status) {
+    fn check_one_leader_per_term(&mut self, status: &DriverStatus) {
         let known = self.soft.and_then(|soft| soft.leader).filter(|_| self.term == status.term);
         if let (Some(before), Some(now)) = (known, status.soft.leader) {
             assert_eq!(before, now, "a second leader of term {}", status.term);
@@ -123,7 +124,7 @@ impl Invariants {
         assert_eq!(leads, status.soft.leader == Some(RaftId(OWN)), "{status:?}");
     }
 
-    fn check_leader_has_majority(&mut self, status: &Status) {
+    fn check_leader_has_majority(&mut self, status: &DriverStatus) {
         let led = self.soft.is_some_and(|soft| soft.role == Role::Leader) && self.term == status.term;
         if status.soft.role == Role::Leader && !led {
             let voters = &status.membership.voters;
@@ -135,7 +136,7 @@ impl Invariants {
         }
     }
 
-    fn check_term_and_commit_monotonic(&mut self, status: &Status) {
+    fn check_term_and_commit_monotonic(&mut self, status: &DriverStatus) {
         assert!(status.term >= self.term, "term {} after {}", status.term, self.term);
         assert!(status.commit >= self.commit, "commit {} after {}", status.commit, self.commit);
         self.term = status.term;
@@ -143,7 +144,7 @@ impl Invariants {
         self.soft = Some(status.soft);
     }
 
-    pub fn check_rejection_has_no_effect(before: &Status, after: &Status, refused: &RefusedMessage) {
+    pub fn check_rejection_has_no_effect(before: &DriverStatus, after: &DriverStatus, refused: &RefusedMessage) {
         assert_eq!(before, after, "{refused}");
     }
 

@@ -1,6 +1,6 @@
 //! Generates malformed messages from a faulty or malicious member: nearly valid, but wrong in some detail.
 
-use blixard_core::driver::{Message, Status, wire};
+use blixard_core::driver::{DriverStatus, Message, wire};
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, MessageType, Snapshot, SnapshotMetadata};
 use raft_prost::Message as _;
 
@@ -32,7 +32,7 @@ const KINDS: [MessageType; 17] = [
 
 /// What the faulty sender knows about the server under test.
 pub struct View<'a> {
-    pub status: &'a Status,
+    pub status: &'a DriverStatus,
     pub disk: &'a Disk,
     /// Read contexts that the server has sent to its peers.
     pub contexts: &'a [Vec<u8>],
@@ -58,7 +58,7 @@ pub fn message(bytes: &mut Bytes, view: &View) -> Option<Message> {
 
 /// Generates a message that a correct server might send.
 fn plausible(bytes: &mut Bytes, view: &View) -> Message {
-    let Status { term, commit, last_index, .. } = *view.status;
+    let DriverStatus { term, commit, last_index, .. } = *view.status;
     let kind = bytes.one_of(&KINDS);
     let ahead = u64::from(bytes.chance(64));
     let mut message = Message {
@@ -130,7 +130,7 @@ fn entry(bytes: &mut Bytes, index: u64, term: u64) -> Entry {
     }
 }
 
-fn snapshot(bytes: &mut Bytes, status: &Status) -> Snapshot {
+fn snapshot(bytes: &mut Bytes, status: &DriverStatus) -> Snapshot {
     let learners = bytes.one_of(&[vec![], vec![], vec![4], vec![4, 5], vec![OWN], vec![2], vec![0]]);
     let voters = bytes.one_of(&[vec![OWN, 2, 3], vec![OWN, 2, 3], vec![2, 3], vec![OWN], vec![2, OWN]]);
     let conf_state = Some(ConfState { voters, learners, ..ConfState::default() });
@@ -175,7 +175,7 @@ fn mutate(message: &mut Message, bytes: &mut Bytes, view: &View) {
 }
 
 /// Returns a boundary value.
-fn boundary_value(bytes: &mut Bytes, status: &Status) -> u64 {
+fn boundary_value(bytes: &mut Bytes, status: &DriverStatus) -> u64 {
     let near = bytes.one_of(&[0, status.term, status.commit, status.applied, status.last_index, 1 << 35, u64::MAX / 2]);
     match bytes.below(6) {
         0 => near,

@@ -1,10 +1,10 @@
 //! Sample log entries of feature level 8 that keep a copy in sync through maintenance.
 
-use blixard_core::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport, VolumeDirectory};
-use blixard_core::manifest::Manifest;
-use blixard_core::migration::{Decision, Mobility, Report};
-use blixard_core::replication::{CONTINUITY_SINCE, CopyReport, StandbyDecision};
-use blixard_core::types::{Attempt, Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
+use blixard_model::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport, VolumeDirectory};
+use blixard_model::manifest::Manifest;
+use blixard_model::migration::{Decision, Mobility, Report};
+use blixard_model::replication::{CONTINUITY_SINCE, CopyReport, StandbyDecision};
+use blixard_model::types::{Attempt, Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
 
 use super::{entry, joiner, offer, samples};
 

@@ -2,10 +2,10 @@
 
 use std::num::NonZeroU32;
 
-use blixard_core::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
-use blixard_core::manifest::{LiveMode, Manifest};
-use blixard_core::migration::{Decision, Failure, HostCpu, Mobility, Report, SINCE};
-use blixard_core::types::{Attempt, Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
+use blixard_model::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
+use blixard_model::manifest::{LiveMode, Manifest};
+use blixard_model::migration::{Decision, Failure, HostCpu, Mobility, Report, SINCE};
+use blixard_model::types::{Attempt, Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
 
 use super::{entry, joiner, offer, samples};
 

@@ -2,10 +2,10 @@
 
 use std::num::NonZeroU32;
 
-use blixard_core::command::{Command, Entry, NewNode, NodeInfo, VolumeDirectory};
-use blixard_core::manifest::Manifest;
-use blixard_core::replication::{CopyReport, SINCE, StandbyDecision};
-use blixard_core::types::{
+use blixard_model::command::{Command, Entry, NewNode, NodeInfo, VolumeDirectory};
+use blixard_model::manifest::Manifest;
+use blixard_model::replication::{CopyReport, SINCE, StandbyDecision};
+use blixard_model::types::{
     Attempt, Availability, Generation, Hash, Hypervisor, InstanceId, NodeId, Resources, Timestamp,
 };
 

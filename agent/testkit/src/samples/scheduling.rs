@@ -1,8 +1,8 @@
 //! Sample log entries of feature level 7 with placement rules and scheduling policies.
 
-use blixard_core::command::{Command, Entry, NewNode, NodeInfo, RULES_SINCE, RelocationReason, SchedulingDecision};
-use blixard_core::manifest::Manifest;
-use blixard_core::types::{Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
+use blixard_model::command::{Command, Entry, NewNode, NodeInfo, RULES_SINCE, RelocationReason, SchedulingDecision};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
 
 use super::{entry, joiner, offer, samples};
 

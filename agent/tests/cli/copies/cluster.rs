@@ -2,11 +2,11 @@
 
 use std::process::{Child, Stdio};
 
-use blixard_core::command::VolumeDirectory;
-use blixard_core::replication::{CopyReport, CopyState, Order, PrimaryOrder};
-use blixard_core::types::{Attempt, InstanceId};
-use blixard_host::relay::{OrdersFile, Status};
+use blixard_host::relay::{OrdersFile, ReplicationStatus};
 use blixard_host::run_dir::{self, RunDir};
+use blixard_model::command::VolumeDirectory;
+use blixard_model::replication::{CopyReport, CopyState, Order, PrimaryOrder};
+use blixard_model::types::{Attempt, InstanceId};
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use serde_json::Value;
@@ -119,12 +119,12 @@ impl Cluster {
         .await
     }
 
-    pub fn set_status(&self, host: usize, status: &Status) {
+    pub fn set_status(&self, host: usize, status: &ReplicationStatus) {
         run_dir::write(&self.run_dir(host).relay_status(&db()), status).unwrap();
     }
 
     pub fn report(&self, host: usize, attempt: Attempt, report: CopyReport) {
-        self.set_status(host, &Status { report: Some((attempt, report)), ..Status::default() });
+        self.set_status(host, &ReplicationStatus { report: Some((attempt, report)), ..ReplicationStatus::default() });
     }
 
     /// Reports the copy of the volumes on `host` as in sync.

@@ -1,15 +1,15 @@
 //! The hints of disks and volumes. The tests write what the guest monitor and the relays would find.
 
-use blixard_core::replication::CopyState;
-use blixard_core::types::Timestamp;
 use blixard_host::files::probe::Condition;
 use blixard_host::guest_monitor::DiskError;
 use blixard_host::guest_monitor::file_systems::FileSystems;
-use blixard_host::relay::Status;
+use blixard_host::relay::ReplicationStatus;
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::set_aside::{Reason, SetAside};
+use blixard_model::replication::CopyState;
+use blixard_model::types::Timestamp;
 
 use super::{follow_hint, hint, run_hinted, wait_for_end};
 use crate::agent_commands::Fixture;
@@ -33,7 +33,7 @@ async fn follow_to_standby(cluster: &Cluster, code: &str, choice: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_with_damaged_volumes_moves_to_its_intact_copy() {
     let cluster = in_sync().await;
-    cluster.set_status(ALPHA, &Status { damage: Some("data.img is missing".to_owned()), ..<_>::default() });
+    cluster.set_status(ALPHA, &ReplicationStatus { damage: Some("data.img is missing".to_owned()), ..<_>::default() });
     follow_to_standby(&cluster, "volume-damaged", "vm move").await;
 }
 

@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use blixard_core::manifest::Manifest;
 use blixard_daemon::config::{Config, ConfigError};
+use blixard_model::manifest::Manifest;
 use serde_json::Value;
 
 use super::super::write;

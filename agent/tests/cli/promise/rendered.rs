@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use blixard::cli::Cli;
-use blixard_core::format;
-use blixard_core::manifest::Manifest;
-use blixard_core::types::Level;
 use blixard_daemon::config::Config;
+use blixard_model::format;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::Level;
 use clap::Parser as _;
 
 /// The hosts of `tests/upgrade/nodes.nix`, with the hash and level that the released agent gave their manifests.

@@ -1,6 +1,6 @@
 //! Users who are limited to some VMs, and `blixard whoami`.
 
-use blixard_core::command::VolumeDirectory;
+use blixard_model::command::VolumeDirectory;
 use blixard_testkit::agents::{manifest, manifest_of};
 use http_body_util::BodyExt as _;
 use serde_json::json;

@@ -4,7 +4,6 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::types::Timestamp;
 use blixard_daemon::config::Backups;
 use blixard_host::backup::catalog::Catalog;
 use blixard_host::backup::create::BackupOptions;
@@ -18,6 +17,7 @@ use blixard_host::backup::verify::{Selection, Verdict};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::mounts::MountCheck;
 use blixard_host::volumes::progress::Step;
+use blixard_model::types::Timestamp;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use blixard_sys::amounts::count;
@@ -77,12 +77,12 @@ impl Job {
         Some(ErrorText::of(&error).message)
     }
 
-    /// Claims the volumes only while it reads them.
+    /// Locks the volumes only while it reads them.
     pub(super) fn attempt_backup(&self) -> Result<(Target<'_>, Made), JobError> {
         let mut target = self.target()?;
         let catalog = self.open(&mut target)?;
         // Nobody would repeat an unattended job, so it waits its turn.
-        let _claim = self.claim(if target.operation.target.is_some() { Duration::MAX } else { BRIEF_WAIT })?;
+        let _lock = self.lock_volumes(if target.operation.target.is_some() { Duration::MAX } else { BRIEF_WAIT })?;
         self.progress.begin(Step::Preparing, 0);
         target.operation.now = Timestamp(wall_clock::now());
         let made = target.operation.back_up(&mut *target.store, &catalog)?;

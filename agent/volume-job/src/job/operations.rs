@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
-use blixard_core::types::StorePath;
 use blixard_daemon::config::Config;
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::guest::{Guest as _, RunState};
+use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::backup::verify::Verdict;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::runner::Runner;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
+use blixard_model::types::StorePath;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 
@@ -20,7 +20,7 @@ use super::backups::Target;
 use super::{BRIEF_WAIT, Job, JobError, Outcome};
 
 /// Returns whether an operation needs exclusive use of the volumes, and may leave something behind if it is killed.
-pub fn needs_claim(operation: VolumeOperation) -> bool {
+pub fn needs_lock(operation: VolumeOperation) -> bool {
     let only_uses_backups = matches!(operation, VolumeOperation::Verify | VolumeOperation::Forget);
     !(only_uses_backups
         || operation.is_listing()
@@ -47,8 +47,8 @@ impl Job {
         let is_starting = self.local.before_update && self.state() == RunState::Stopped;
         // Nobody would repeat an unattended job, so it waits its turn.
         let limit = if self.local.before_update { Duration::MAX } else { BRIEF_WAIT };
-        let claims_now = needs_claim(kind) && !is_starting && kind != VolumeOperation::Backup;
-        let _claim = claims_now.then(|| self.claim(limit)).transpose()?;
+        let locks_now = needs_lock(kind) && !is_starting && kind != VolumeOperation::Backup;
+        let _lock = locks_now.then(|| self.lock_volumes(limit)).transpose()?;
         match kind {
             VolumeOperation::Backup => self.back_up(),
             VolumeOperation::Restore => self.restore(&self.target()?, "backup"),
@@ -57,7 +57,7 @@ impl Job {
             VolumeOperation::Verify => self.verify(),
             VolumeOperation::VerifyStandby => self.verify_standby(),
             VolumeOperation::ListBackups => self.list(&self.target()?),
-            // A migration has the claim until the volumes have left.
+            // A migration has the lock until the volumes have left.
             VolumeOperation::Snapshot => self.snapshot().or_else(|error| self.explain_by_move(error)),
             VolumeOperation::ListSnapshots => self.list_snapshots(),
             VolumeOperation::DeleteSnapshot => self.delete_snapshot(),

@@ -1,7 +1,7 @@
 //! The job that replaces a volume with a new copy of its source.
 
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::guest::Guest as _;
+use blixard_host::backup::guest::GuestControl as _;
 use blixard_host::backup::restore::Role;
 use blixard_host::import::seed::{self, SeedError, Seeder};
 use blixard_host::runner::Runner;

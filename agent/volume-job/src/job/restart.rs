@@ -9,10 +9,10 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{InstanceId, StorePath, VmName};
 use blixard_host::backup::restore::StagedRestore;
 use blixard_host::run_dir;
 use blixard_host::volumes::progress::Step;
+use blixard_model::types::{InstanceId, StorePath, VmName};
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::state::MOVE_TO_COPY_SINCE;
-use blixard_core::types::{InstanceId, StorePath};
 use blixard_host::account::AccountIds;
 use blixard_host::backup::catalog::{Backup, Catalog};
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::guest::{Guest as _, RunState};
+use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::backup::operation::Operation;
 use blixard_host::backup::restore::{Role, StagedRestore};
 use blixard_host::backup::snapshots::snapshot_for;
 use blixard_host::import::ImportError;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::progress::Step;
+use blixard_model::types::{InstanceId, StorePath};
 use blixard_proto::api as proto;
 use blixard_proto::state::{
     InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeOperation, VolumeState, copy_date,

@@ -1,12 +1,12 @@
 //! Starts a backup again after a restart or a move of its instance has interrupted it.
 //!
-//! Each attempt is a backup of its own, with its own point in time. No claim or lock is held between two attempts.
+//! Each attempt is a backup of its own, with its own point in time. No lock is held between two attempts.
 
 use std::time::{Duration, Instant};
 
 use blixard_daemon::volume_jobs::retry::{Retry, successor};
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::guest::{Guest as _, RunState};
+use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::backup::operation::Made;
 use blixard_host::fence::processes_of;
 use blixard_host::run_dir::{self, RunRecord};

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::types::{NodeName, StorePath};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::operation::Made;
 use blixard_host::backup::snapshot_index::{HostListing, Listings, Located, merge};
 use blixard_host::backup::snapshots::MAX_SNAPSHOTS;
 use blixard_host::backup::targets::Store as _;
+use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 

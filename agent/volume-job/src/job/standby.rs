@@ -1,9 +1,9 @@
 //! The parts of volume jobs that concern a standby's copy.
 
-use blixard_core::types::InstanceId;
 use blixard_host::backup::error::OperationError;
 use blixard_host::relay::{self, Comparison};
 use blixard_host::volumes::progress::{Cancelled, Step};
+use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{LeaseState, StandbyPurpose, SyncState};
 use blixard_sys::amounts::size;

@@ -8,32 +8,32 @@ mod verdict;
 
 use std::time::Duration;
 
-use blixard_core::unit::VmUnit;
 use blixard_host::backup::catalog::{Backup, Catalog};
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::guest::{Guest as _, RunState};
+use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::runner::Runner;
 use blixard_host::trial::view::View;
 use blixard_host::trial::{self, Failure, System, TrialDir, TrialName, isolation};
 use blixard_host::volumes::VolumesError;
+use blixard_model::unit::VmUnit;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use blixard_sys::ErrorText;
+use verdict::Verdict;
 
 use super::backups::Target;
 use super::{Job, JobError, Outcome};
 use crate::error::CopyError;
-use verdict::Verdict;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A system, and the memory that its copy needs.
-struct Candidate {
+struct BootSpec {
     system: System,
     memory_mib: u64,
 }
 
-impl Candidate {
+impl BootSpec {
     fn runner(&self) -> Runner {
         Runner::of(&self.system.unit.runner)
     }
@@ -42,17 +42,17 @@ impl Candidate {
 impl Job {
     pub(super) fn run_trial(&self, operation: VolumeOperation) -> Result<Outcome, JobError> {
         let spec = self.recorder.record().trial.clone().ok_or(JobError::Unsupported)?;
-        let mut candidate = self.candidate(&spec, spec.system.as_ref())?;
+        let mut boot_spec = self.boot_spec(&spec, spec.system.as_ref())?;
         if operation.is_interactive() {
-            candidate.system.settle = Duration::ZERO;
-        } else if candidate.system.unit.ready.is_none() {
+            boot_spec.system.settle = Duration::ZERO;
+        } else if boot_spec.system.unit.ready.is_none() {
             return Err(CopyError::NoCheck.into());
         }
-        self.ensure_room(&candidate)?;
+        self.ensure_room(&boot_spec)?;
         let result = match operation {
-            VolumeOperation::Rehearse => self.rehearse(&spec, &candidate),
-            VolumeOperation::BootBackup => self.test_backup(&spec, &candidate),
-            _ => self.try_copy(operation, &spec, &candidate),
+            VolumeOperation::Rehearse => self.rehearse(&spec, &boot_spec),
+            VolumeOperation::BootBackup => self.test_backup(&spec, &boot_spec),
+            _ => self.run_for_user(operation, &spec, &boot_spec),
         };
         trial::remove(&self.trial_dir()).map_err(CopyError::from)?;
         result
@@ -81,7 +81,7 @@ impl Job {
     pub(super) fn recover_trial(&self) -> Result<Outcome, JobError> {
         trial::remove(&self.trial_dir()).map_err(CopyError::from)?;
         if self.recorder.record().has_viewed_original {
-            let _claim = self.wait_for_claim(Duration::MAX)?;
+            let _lock = self.wait_for_lock(Duration::MAX)?;
             self.operation().clean_up()?;
         }
         Err(JobError::Killed)
@@ -93,46 +93,46 @@ impl Job {
     }
 
     /// Decodes one of the systems in `spec`, and checks that it can be isolated.
-    fn candidate(&self, spec: &proto::TrialSpec, system: Option<&proto::TrialSystem>) -> Result<Candidate, JobError> {
+    fn boot_spec(&self, spec: &proto::TrialSpec, system: Option<&proto::TrialSystem>) -> Result<BootSpec, JobError> {
         let decode = |system: &proto::TrialSystem| {
             let unit: VmUnit = serde_json::from_slice(&system.unit).ok()?;
             let unit = VmUnit { instance: self.instance.clone(), runner: system.runner.parse().ok()?, ..unit };
             let known_addresses = spec.addresses.iter().filter_map(|ip| ip.parse().ok()).collect();
             let settle = Duration::from_secs(system.settle_seconds);
-            Some(Candidate { system: System { unit, known_addresses, settle }, memory_mib: system.memory_mib })
+            Some(BootSpec { system: System { unit, known_addresses, settle }, memory_mib: system.memory_mib })
         };
-        let candidate = system.and_then(decode).ok_or(JobError::Unsupported)?;
-        isolation::check(&candidate.runner()).map_err(CopyError::from)?;
-        Ok(candidate)
+        let boot_spec = system.and_then(decode).ok_or(JobError::Unsupported)?;
+        isolation::check(&boot_spec.runner()).map_err(CopyError::from)?;
+        Ok(boot_spec)
     }
 
     /// Runs a copy until its command or anything else ends it.
-    fn try_copy(
+    fn run_for_user(
         &self,
         operation: VolumeOperation,
         spec: &proto::TrialSpec,
-        candidate: &Candidate,
+        boot_spec: &BootSpec,
     ) -> Result<Outcome, JobError> {
         let timeout = Some(spec.timeout_seconds).filter(|seconds| *seconds > 0).map(Duration::from_secs);
-        let run = |view: View| Err(self.keep_running(candidate, &view, timeout.unwrap_or(DEFAULT_TIMEOUT)));
+        let run = |view: View| Err(self.keep_running(boot_spec, &view, timeout.unwrap_or(DEFAULT_TIMEOUT)));
         if operation == VolumeOperation::Try {
             let view = self.view_of_present(spec)?;
-            self.verify_volumes(&view, &candidate.runner())?;
+            self.verify_volumes(&view, &boot_spec.runner())?;
             return run(view);
         }
         let target = if operation == VolumeOperation::TryBackup { self.target()? } else { self.rollback_source()?.0 };
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
-        let ended = self.view_of_backup(&target, &catalog, backup, candidate).and_then(run);
+        let ended = self.view_of_backup(&target, &catalog, backup, boot_spec).and_then(run);
         ended.inspect_err(|error| self.verify_if_damaged(backup, error))
     }
 
-    fn rehearse(&self, spec: &proto::TrialSpec, next: &Candidate) -> Result<Outcome, JobError> {
+    fn rehearse(&self, spec: &proto::TrialSpec, next: &BootSpec) -> Result<Outcome, JobError> {
         let view = self.view_of_present(spec)?;
         let boot = self.verify_volumes(&view, &next.runner()).and_then(|()| self.test(next, &view));
 
         let verdict = verdict::of_rehearsal(boot, || {
-            let current = self.candidate(spec, spec.control.as_ref())?;
+            let current = self.boot_spec(spec, spec.control.as_ref())?;
             self.test(&current, &view)
         })?;
         self.conclude_test(verdict, "the new system is ready with the present data".to_owned())
@@ -191,7 +191,7 @@ impl Job {
         target: &Target<'_>,
         catalog: &Catalog,
         backup: Backup<'_>,
-        candidate: &Candidate,
+        boot_spec: &BootSpec,
     ) -> Result<View, JobError> {
         let verdict = target.operation.known_verdict(&*target.store, catalog.get(backup.name).expect("it was chosen"));
         if let Some(reason) = verdict.1 {
@@ -203,7 +203,7 @@ impl Job {
         let names = target.operation.restored_names(&*target.store, backup)?;
         let view = View::of_backup(&*target.store, backup, self.volumes.root(), reserve_bytes, &self.progress)?;
         let view = view.renamed(&names);
-        for image in view.lacking(&candidate.runner()) {
+        for image in view.lacking(&boot_spec.runner()) {
             self.warn(format!("{image:?} is not in {}, so it has no data in the copy", backup.name));
         }
         Ok(view)

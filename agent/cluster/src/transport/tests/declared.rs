@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use blixard_core::types::{ClusterId, Hash, NodeId, TrustAnchor};
+use blixard_model::types::{ClusterId, Hash, NodeId, TrustAnchor};
 use blixard_proto::peer::join_client::JoinClient;
 use blixard_proto::peer::{AdmitRequest, admit_reply};
 use tokio::net::TcpListener;

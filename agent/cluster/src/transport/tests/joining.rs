@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use blixard_core::types::{Hash, NodeId, RaftId};
+use blixard_model::types::{Hash, NodeId, RaftId};
 use blixard_proto::peer::join_client::JoinClient;
 use blixard_proto::peer::{AdmitRequest, HelloRequest, admit_reply};
 use tokio::net::TcpListener;

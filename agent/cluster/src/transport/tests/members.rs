@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use blixard_core::command::{CommandResponse, Reply};
 use blixard_core::driver::wire;
-use blixard_core::format;
-use blixard_core::refusal::Refusal;
-use blixard_core::types::NodeId;
+use blixard_model::command::{CommandResponse, Reply};
+use blixard_model::format;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::NodeId;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{BeatRequest, FollowRequest, ForwardRequest, RaftFrame, follow_reply, forward_reply};
 use tokio::net::{TcpListener, TcpStream};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use blixard_core::types::ClusterEpoch;
+use blixard_model::types::ClusterEpoch;
 use blixard_proto::peer::peer_client::PeerClient;
 use tokio::task::JoinHandle;
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_core::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId, Server};
+use blixard_model::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId, Server};
 use blixard_sys::error_chain;
 use futures_util::StreamExt as _;
 use hyper_util::rt::TokioIo;

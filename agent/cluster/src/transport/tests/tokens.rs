@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use blixard_core::types::{ClusterId, NodeId, Timestamp, TokenId, TrustAnchor};
+use blixard_model::types::{ClusterId, NodeId, Timestamp, TokenId, TrustAnchor};
 
 use super::rig::*;
 use crate::pki::{Authority, JoinToken, PeerError, TokenSecret, generate_cluster_id, key_of};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use blixard_core::types::{NodeEpoch, NodeId};
+use blixard_model::types::{NodeEpoch, NodeId};
 use blixard_proto::peer::FollowRequest;
 use blixard_proto::peer::peer_client::PeerClient;
 use futures_util::FutureExt as _;

@@ -2,6 +2,7 @@ mod clock;
 
 use std::collections::BTreeSet;
 
+use blixard_model::types::RaftId;
 use proptest::prelude::*;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata};
 
@@ -10,7 +11,6 @@ use super::super::{
     announced_snapshot as announced_checkpoint,
 };
 use super::*;
-use crate::types::RaftId;
 
 /// A WAL that discards all writes.
 struct Disk;

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::{Command, ManifestOrigin, Reply};
 use proptest::prelude::*;
 
 use super::super::*;
-use crate::command::{Command, ManifestOrigin, Reply};
 use crate::driver::{Peer, PeerDisk, Role, SoftState};
 use crate::state::tests::{Fixture, manifest};
 
@@ -130,7 +130,7 @@ impl Model {
         self.has_quorum()
     }
 
-    fn status(&self) -> Status {
+    fn status(&self) -> DriverStatus {
         let Membership { voters, learners } = &self.servers;
         let peer = |id: &RaftId| Peer {
             id: *id,
@@ -141,7 +141,7 @@ impl Model {
             ack_delay_ticks: 0,
         };
         let peers = voters.union(learners).filter(|id| **id != self.leader).map(peer).collect();
-        Status {
+        DriverStatus {
             soft: SoftState { role: Role::Leader, leader: Some(self.leader) },
             term: 1,
             commit: 9,

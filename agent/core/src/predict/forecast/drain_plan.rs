@@ -6,14 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::command::{Command, Downtime};
+use blixard_model::manifest::LiveMode;
+use blixard_model::migration::BlockedReason;
+use blixard_model::types::{Availability, Hash, InstanceId, NodeId, VmName};
+
 use super::{Forecast, ForecastError, History, IDLE_STEPS_MS, Preemption};
-use crate::command::{Command, Downtime};
-use crate::manifest::LiveMode;
-use crate::migration::BlockedReason;
 use crate::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use crate::schedule::{Budget, DrainWait, DrainWaits, Shortfall, awaited_vm, eviction_beyond_budget};
 use crate::state::{Placement, State};
-use crate::types::{Availability, Hash, InstanceId, NodeId, VmName};
 
 /// An operation that empties nodes.
 #[derive(Clone, Debug)]

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::{Command, InstancePhase, VmReport, VolumeDirectory};
-use crate::migration::{self, Mobility, Phase};
-use crate::replication::{CopyReport, CopyState};
+use blixard_model::command::{Command, InstancePhase, VmReport, VolumeDirectory};
+use blixard_model::migration::{self, Mobility, Phase};
+use blixard_model::replication::{CopyReport, CopyState};
+use blixard_model::types::{Exit, InstanceId, NodeId, StorePath};
+
 use crate::state::State;
-use crate::types::{Exit, InstanceId, NodeId, StorePath};
 
 /// Returns the next reports of `node`.
 pub(super) fn reports(state: &State, mobility: &BTreeMap<StorePath, Mobility>, node: NodeId) -> Vec<Command> {

@@ -1,13 +1,13 @@
+use blixard_model::manifest::VmSpec;
+use blixard_model::migration::Mobility;
+use blixard_model::types::{Failover, Resources};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::run_seeds;
 use serde_json::json;
 
 use super::*;
-use crate::manifest::VmSpec;
-use crate::migration::Mobility;
 use crate::schedule::LossEstimator;
 use crate::state::tests::{DB, Fixture, db, id, manifest, node_info, register, ruled, vm};
-use crate::types::{Failover, Resources};
 
 const SEEDS: u64 = 80;
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -129,7 +129,8 @@ fn the_loss_of_many_hosts_is_reported_to_freeze_failover() {
 
 #[test]
 fn a_drain_completes_its_live_migrations_and_moves_of_volumes() {
-    let moving = VmSpec { volumes: crate::manifest::VolumePolicy { move_on_drain: true, ..db(1).volumes }, ..db(1) };
+    let moving =
+        VmSpec { volumes: blixard_model::manifest::VolumePolicy { move_on_drain: true, ..db(1).volumes }, ..db(1) };
     for spec in [vm("db", 1), db(2), moving] {
         let mut fixture = Fixture::with_mobile_db(3, &spec);
         for mobility in [Mobility::NamedCpu, Mobility::HostCpu] {

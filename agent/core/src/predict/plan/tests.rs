@@ -1,8 +1,9 @@
+use blixard_model::command::{Command, Reply, VolumeDirectory};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::NodeId;
+
 use super::*;
-use crate::command::{Command, Reply, VolumeDirectory};
-use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, manifest, vm};
-use crate::types::NodeId;
 
 #[test]
 fn a_plan_matches_the_effect_of_applying_the_manifest() {

@@ -1,6 +1,7 @@
+use blixard_model::command::{Command, ManifestOrigin};
+use blixard_model::manifest::{Manifest, VmSpec};
+
 use super::*;
-use crate::command::{Command, ManifestOrigin};
-use crate::manifest::{Manifest, VmSpec};
 use crate::state::tests::{Fixture, manifest, vm};
 
 fn database(vcpus: u32) -> (&'static str, VmSpec) {

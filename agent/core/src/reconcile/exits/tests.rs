@@ -1,13 +1,14 @@
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use blixard_model::command::{Command, NewNode};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{ClusterId, ExitCause, NodeId, RestartPolicy};
+use blixard_model::unit::{ExitRecord, ObservedVm, UnitPhase, Unready};
+
 use super::super::{KnownAttempts, UnitChange, readiness_checks, reconcile, report, starting};
 use super::*;
-use crate::command::{Command, NewNode};
-use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, id, new_node, vm};
-use crate::types::{ClusterId, ExitCause, NodeId, RestartPolicy};
-use crate::unit::{ExitRecord, ObservedVm, UnitPhase, Unready};
 
 const HERE: NodeId = NodeId(1);
 const PANIC: Exit = Exit::Cause(ExitCause::KernelPanic);

@@ -1,12 +1,13 @@
 use std::num::NonZeroU16;
 
+use blixard_model::command::{Command, InstancePhase};
+use blixard_model::manifest::{VmDifference, VmSpec};
+use blixard_model::types::{CheckTiming, CheckTimings, Level};
+
 use super::super::exits::tests::{cluster, events, observed};
 use super::super::{KnownAttempts, UnitChange, reconcile};
 use super::*;
-use crate::command::{Command, InstancePhase};
-use crate::manifest::{VmDifference, VmSpec};
 use crate::state::tests::{Fixture, id, vm};
-use crate::types::{CheckTimings, Level};
 
 const HERE: NodeId = NodeId(1);
 
@@ -39,7 +40,7 @@ fn changed_check_options_reach_the_checks_without_a_restart() {
     let live = CheckTiming { failure_threshold: NonZeroU16::new(9), ..CheckTiming::default() };
     let patient = VmSpec { checks: CheckTimings { live, ..CheckTimings::default() }, ..spec.clone() };
     assert_eq!(spec.differences(&patient, None), [VmDifference::Supervision]);
-    assert!(crate::format::level_of(&spec) < Level(7) && crate::format::level_of(&patient) == Level(7));
+    assert!(blixard_model::format::level_of(&spec) < Level(7) && blixard_model::format::level_of(&patient) == Level(7));
     let mut fixture = cluster(7, spec);
     let units = observed(&fixture, UnitPhase::Running, 0, None);
     events(&mut fixture, &units);
@@ -130,7 +131,7 @@ fn the_restart_count_starts_at_zero_on_another_host() {
     fixture.report_restarts("web-0", 3);
     stop(&mut fixture);
     assert_eq!(counts(&fixture), (0, 3));
-    let generation = crate::types::Generation(2);
+    let generation = blixard_model::types::Generation(2);
     fixture.decide(Command::Place { instance: id("web-0"), node: NodeId(2), generation });
     assert_eq!((fixture.node_of("web-0"), counts(&fixture)), (Some(2), (0, 0)));
 }

@@ -6,14 +6,15 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::Command;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{InstanceId, Level, VmName};
+
 use super::budget::{Budget, Shortfall};
-use crate::command::Command;
-use crate::refusal::Refusal;
 use crate::schedule::placement::neighbours::{Neighbours, Role, Tentative};
 use crate::schedule::placement::unfit::check_constraints;
 use crate::schedule::{Capacity, Clock, PlacementChange};
 use crate::state::State;
-use crate::types::{InstanceId, Level, VmName};
 
 /// The feature level from which moves and restarts respect the budget. Earlier levels cannot express `force`.
 pub const BUDGETED_REQUESTS_SINCE: Level = Level(7);

@@ -9,10 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::manifest::VmSpec;
+use blixard_model::health::Health;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Failover, InstanceId, NodeId, Timestamp, VmName};
+
 use crate::schedule::Clock;
-use crate::state::{Health, Instance, Placement, State};
-use crate::types::{Failover, InstanceId, NodeId, Timestamp, VmName};
+use crate::state::{Instance, Placement, State};
 
 /// How long a guest is assumed to keep serving while its host applies a change that needs no restart.
 const IN_PLACE_TIMEOUT_MS: u64 = 60 * 1000;
@@ -167,10 +169,10 @@ impl<'a> Budget<'a> {
 
     /// Takes the budget for all of these stops, or for none. Returns whether it did.
     pub fn take_all(&mut self, ids: &[InstanceId]) -> bool {
-        let mut trial = self.clone();
-        let is_allowed = ids.iter().all(|id| trial.take(id).is_ok());
+        let mut experiment = self.clone();
+        let is_allowed = ids.iter().all(|id| experiment.take(id).is_ok());
         if is_allowed {
-            *self = trial;
+            *self = experiment;
         }
         is_allowed
     }

@@ -10,16 +10,17 @@
 
 use std::cmp::Reverse;
 
+use blixard_model::command::{Command, Downtime, InstancePhase};
+use blixard_model::migration::BlockedReason;
+use blixard_model::types::{InstanceId, NodeId, VmName};
+
 use super::budget::{Budget, Shortfall};
 use super::migrations::{self, Departure};
-use crate::command::{Command, Downtime, InstancePhase};
-use crate::migration::BlockedReason;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{anchors, desired_instances};
 use crate::schedule::placement::{standbys, start_order, unfit_standbys};
 use crate::schedule::{Clock, stop_for};
 use crate::state::{Instance, Placement, State};
-use crate::types::{InstanceId, NodeId, VmName};
 
 /// How long a replica may take to start while the instances that wait for it keep their room.
 const BRIEF_START_MS: u64 = 5 * 60 * 1000;

@@ -3,16 +3,18 @@
 //! A migration interrupts no service, so it needs no disruption budget. Each host takes part in one at a time, so that its
 //! bandwidth limit also bounds the total.
 
+use blixard_model::command::{Command, Downtime};
+use blixard_model::health::Health;
+use blixard_model::manifest::LiveMode;
+use blixard_model::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase, SINCE};
+use blixard_model::replication::CopyState;
+use blixard_model::types::{Failover, Hypervisor, InstanceId, NodeId};
+
 use super::drains::DrainWait;
-use crate::command::{Command, Downtime};
-use crate::manifest::LiveMode;
-use crate::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase, SINCE};
-use crate::replication::CopyState;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::standbys::moves_for_drain;
 use crate::schedule::{Clock, JobProgress};
-use crate::state::{Health, Placement, State};
-use crate::types::{Failover, Hypervisor, InstanceId, NodeId};
+use crate::state::{Placement, State};
 
 /// The number of failed migrations after which a drain restarts the instance instead, unless it must be live.
 const MAX_FAILURES: u8 = 3;

@@ -4,12 +4,13 @@
 //! just before it reboots. The VMs of the previous host get a limited time to become ready. That wait is bounded
 //! because a VM may be down for an unrelated reason; the disruption budget protects each VM in any case.
 
+use blixard_model::command::{Command, Downtime};
+use blixard_model::types::{Availability, InstanceId, NodeId};
+
 use super::budget::{Readiness, readiness};
-use crate::command::{Command, Downtime};
 use crate::membership::is_working_server;
 use crate::schedule::Clock;
 use crate::state::{Node, State};
-use crate::types::{Availability, InstanceId, NodeId};
 
 /// Timeout from a host's reboot decision until it has booted, including its drain. It starts again after each
 /// move of volumes, which may take any time.

@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::{Command, RolloutStep};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, NodeId, StorePath, VmName};
+
 use super::budget::{Budget, Readiness, Shortfall, readiness};
-use crate::command::{Command, RolloutStep};
-use crate::manifest::VmSpec;
 use crate::schedule::policy::reports;
 use crate::schedule::{Capacity, Clock, JobProgress, PlacementChange, may_change, stop_for};
 use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State, UpdateStart};
-use crate::types::{InstanceId, NodeId, StorePath, VmName};
 
 mod failure;
 

@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::{Command, ShutdownStep};
+use blixard_model::command::{Command, ShutdownStep};
+use blixard_model::service::floating::Decision;
+use blixard_model::types::{InstanceId, NodeId, Timestamp, VmName};
+
 use crate::schedule::Clock;
-use crate::service::floating::Decision;
 use crate::state::{EpochPhase, Shutdown, ShutdownPhase, State};
-use crate::types::{InstanceId, NodeId, Timestamp, VmName};
 
 /// How long after the first host's boot the instances wait for the other hosts.
 const BOOT_TIMEOUT_MS: u64 = 60 * 1000;

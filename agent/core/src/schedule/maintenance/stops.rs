@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::Command;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, NodeId, Resources, VmName};
+
 use super::budget::Budget;
 use super::drains;
-use crate::command::Command;
-use crate::manifest::VmSpec;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::standbys;
 use crate::schedule::policy::{reports, spread};
 use crate::schedule::{Clock, PlacementChange, may_change, next, stop_for};
 use crate::state::{Placement, State};
-use crate::types::{InstanceId, NodeId, Resources, VmName};
 
 /// The longest chain of instances that wait for each other's runners that is examined for a cycle.
 const MAX_RUNNER_CYCLE: usize = 64;

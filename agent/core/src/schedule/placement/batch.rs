@@ -13,6 +13,8 @@ mod arrangement;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::types::{InstanceId, NodeId, Priority, Resources};
+
 use self::arrangement::{Anchor, Item, MAX_SIZE, set_of};
 use super::capacity::Room;
 use super::host_selection::Search;
@@ -21,7 +23,6 @@ use super::placing;
 use super::unfit::Request;
 use crate::schedule::Clock;
 use crate::state::QueueOrder;
-use crate::types::{InstanceId, NodeId, Priority, Resources};
 
 /// Maximum cost of examining each waiting instance once, in units of the scheduler's budget.
 pub(crate) const MAX_COST: usize = 1000;

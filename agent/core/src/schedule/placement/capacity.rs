@@ -1,11 +1,12 @@
 //! The free capacity of each node, on which decisions and explanations are based.
 
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Failover, InstanceId, Need, NodeId, Resources};
+
 use super::unfit::{
     Demand, Report, Request, UnfitReason, check_capacity, check_constraints, check_host, unschedulable_reason,
 };
-use crate::manifest::VmSpec;
 use crate::state::{Instance, Placement, State};
-use crate::types::{Failover, InstanceId, Need, NodeId, Resources};
 
 /// The least disruptive change that brings a placement in line with a new declaration.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::TaskSpec;
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::Standby;
+use blixard_model::types::{InstanceId, NodeId};
+
 use super::capacity::Capacity;
 use super::neighbours::{Neighbours, Role, Tentative};
 use super::unfit::{Demand, Report, Request, UnfitReason, check_constraints};
-use crate::command::TaskSpec;
-use crate::manifest::VmSpec;
-use crate::replication::Standby;
 use crate::state::{Admission, State};
-use crate::types::{InstanceId, NodeId};
 
 /// Returns the required placement rule that the node of a running instance violates. Only the VM that declares a rule
 /// violates it.

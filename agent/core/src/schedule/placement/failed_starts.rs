@@ -1,12 +1,13 @@
 //! Instances that cannot start on their node, and try another. For guests that start and then exit, see the crash loops
 //! in `stops`.
 
+use blixard_model::command::{Command, InstancePhase};
+use blixard_model::types::{Exit, InstanceId};
+
 use super::host_selection::Search;
 use super::unfit::check_constraints;
-use crate::command::{Command, InstancePhase};
 use crate::schedule::{Clock, stop_for};
 use crate::state::{Placement, State, TRANSIT_SINCE};
-use crate::types::{Exit, InstanceId};
 
 /// How long a host retries a start that fails for an unknown cause, before the instance tries one other host.
 const RETRY_MS: u64 = 30 * 1000;

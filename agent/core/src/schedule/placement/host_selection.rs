@@ -4,19 +4,20 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use blixard_model::command::TaskSpec;
+use blixard_model::manifest::VmSpec;
+use blixard_model::migration::BlockedReason;
+use blixard_model::replication::Standby;
+use blixard_model::types::{InstanceId, Labels, NodeId, Resources, VmName};
+
 use super::capacity::{Capacity, Room};
 use super::neighbours::{Neighbours, Role, Tentative};
 use super::ranking::{Rank, Ranking, Spread};
 use super::standbys;
 use super::strategy::Candidates;
 use super::unfit::{Demand, Request, Requirements};
-use crate::command::TaskSpec;
-use crate::manifest::VmSpec;
-use crate::migration::BlockedReason;
-use crate::replication::Standby;
 use crate::schedule::maintenance::migrations;
 use crate::state::{Instance, Node, Placement, State};
-use crate::types::{InstanceId, Labels, NodeId, Resources, VmName};
 
 mod reservations;
 
@@ -51,7 +52,7 @@ pub(crate) struct Search<'a> {
     has_reserved: bool,
     /// The sources and targets of the migrations that this slice starts.
     pub migrating: BTreeSet<NodeId>,
-    /// During a trial: the earlier capacity of each changed slot, and whether it was a candidate.
+    /// During an experiment: the earlier capacity of each changed slot, and whether it was a candidate.
     undo: Option<Vec<(usize, Room, bool)>>,
 }
 

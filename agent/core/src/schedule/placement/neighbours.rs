@@ -8,9 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::types::{InstanceId, NodeId, VmName};
+
 use super::unfit::{Report, UnfitReason};
 use crate::state::{Instance, State};
-use crate::types::{InstanceId, NodeId, VmName};
 
 /// The selections of a search, which the state does not have yet.
 #[derive(Clone, Default)]
@@ -49,7 +50,7 @@ pub(crate) fn desired_instances<'a>(
     state.instances_of(vm).take(state.desired_replicas(vm))
 }
 
-/// How an instance holds a node, from the weakest claim to the strongest.
+/// How an instance holds a node, from the weakest tenancy to the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Tenancy {
     Standby,
@@ -75,7 +76,7 @@ pub(crate) enum Role {
 pub(crate) struct Neighbours<'a> {
     state: &'a State,
     id: InstanceId,
-    /// The strongest claim on each node among the instances that this one must avoid.
+    /// The strongest tenancy on each node among the instances that this one must avoid.
     conflicts: BTreeMap<NodeId, (Tenancy, &'a InstanceId)>,
     /// Each VM that the instance must join, with its nodes.
     required: Vec<(&'a VmName, BTreeSet<NodeId>)>,
@@ -185,7 +186,7 @@ impl<'a> Neighbours<'a> {
         !(self.conflicts.is_empty() && self.required.is_empty())
     }
 
-    /// Returns the instance that keeps this one from `node`, and its claim.
+    /// Returns the instance that keeps this one from `node`, and its tenancy.
     pub fn conflict(&self, node: NodeId, role: Role) -> Option<(Tenancy, &'a InstanceId)> {
         let weakest = match role {
             Role::Free => Tenancy::Standby,

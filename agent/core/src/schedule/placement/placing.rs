@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::Command;
+use blixard_model::types::{InstanceId, NodeId, Priority};
+
 use super::host_selection::Search;
 use super::neighbours::{dependents, desired_instances, share};
-use crate::command::Command;
 use crate::schedule::Clock;
 use crate::schedule::policy::{new_cluster, reports, spread};
 use crate::state::State;
-use crate::types::{InstanceId, NodeId, Priority};
 
 /// Maximum number of instances that are placed together with an anchor. Any others follow in the next pass.
 const MAX_GROUP: usize = 64;

@@ -1,9 +1,10 @@
 //! Which runner a node must fetch before a decision may stop a running instance.
 
+use blixard_model::command::{Command, InstancePhase, RunnerPresence, RunnersDigest, SchedulingDecision};
+use blixard_model::types::{InstanceId, NodeId, StorePath};
+
 use super::host_selection::Search;
-use crate::command::{Command, InstancePhase, RunnerPresence, RunnersDigest, SchedulingDecision};
 use crate::state::State;
-use crate::types::{InstanceId, NodeId, StorePath};
 
 /// A runner that a node must confirm or fetch.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::manifest::{Constraints, PlacementRules};
+use blixard_model::types::{InstanceId, NodeId, Resources, VmName};
+
 use super::neighbours::{Neighbours, Role, Tentative, anchors, dependents, desired_instances, share};
 use super::unfit::check_constraints;
-use crate::manifest::{Constraints, PlacementRules};
 use crate::state::{Instance, Node, State};
-use crate::types::{InstanceId, NodeId, Resources, VmName};
 
 /// Maximum number of dependents for which an anchor seeks room.
 const MAX_DEPENDENTS: usize = 16;

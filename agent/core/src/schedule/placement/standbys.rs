@@ -1,14 +1,15 @@
 //! Decisions about standbys: choosing and replacing them, and moving instances to them.
 
+use blixard_model::command::Command;
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::{CopyMode, CopyState, Handover, Standby, StandbyDecision};
+use blixard_model::types::{InstanceId, NodeId};
+
 use super::host_selection::Search;
 use super::unfit;
-use crate::command::Command;
-use crate::manifest::VmSpec;
-use crate::replication::{CopyMode, CopyState, Handover, Standby, StandbyDecision};
 use crate::schedule::maintenance::budget::Budget;
 use crate::schedule::{Clock, stop_for};
 use crate::state::{Instance, State};
-use crate::types::{InstanceId, NodeId};
 
 /// Returns the next decision about an instance's standby.
 pub(crate) fn decide(

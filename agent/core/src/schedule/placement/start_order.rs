@@ -3,12 +3,13 @@
 //! So its capacity is reserved in the order of priority, whatever it waits for. An instance that stays placed while its
 //! host reboots is held again by the entry that records the boot, before which the host starts nothing.
 
+use blixard_model::command::{Command, InstancePhase, SchedulingDecision};
+use blixard_model::types::{InstanceId, NodeId, VmName};
+
 use super::neighbours::desired_instances;
-use crate::command::{Command, InstancePhase, SchedulingDecision};
 use crate::schedule::Clock;
 use crate::schedule::maintenance::budget::{Readiness, readiness};
 use crate::state::{Instance, State};
-use crate::types::{InstanceId, NodeId, VmName};
 
 /// How long after a host's boot older reports of other hosts are not believed. After a power cut, the leader needs a
 /// few seconds to notice which of those hosts are down.

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
+use blixard_model::manifest::Strategy;
+use blixard_model::types::Resources;
+
 use super::capacity::{Capacity, Room};
 use super::unfit::{Demand, Requirements, check_host, unschedulable_reason};
-use crate::manifest::Strategy;
 use crate::state::{Node, State};
-use crate::types::Resources;
 
 /// Maximum number of different constraints for which the suitable nodes are remembered.
 const MAX_CLASSES: usize = 16;

@@ -1,15 +1,16 @@
 //! The reasons why an instance cannot start on a node, and the checks that find them. The scheduler, `explain` and every
 //! prediction use these checks.
 
-use super::neighbours::Tenancy;
-use crate::command::NodeInfo;
-use crate::manifest::networks::DEFAULT_LAN;
-use crate::manifest::{Constraints, VmSpec};
-use crate::state::{Node, Placement, StartBlocker, State};
-use crate::types::{
+use blixard_model::command::NodeInfo;
+use blixard_model::manifest::networks::DEFAULT_LAN;
+use blixard_model::manifest::{Constraints, VmSpec};
+use blixard_model::types::{
     Availability, Failover, Hypervisor, InstanceId, Labels, Need, NodeId, NodeName, Resources, StorePath, Timestamp,
     VmName,
 };
+
+use super::neighbours::Tenancy;
+use crate::state::{Node, Placement, StartBlocker, State};
 
 mod text;
 

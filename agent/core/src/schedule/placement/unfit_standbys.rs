@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::{Command, Downtime};
+use blixard_model::replication::StandbyDecision;
+use blixard_model::types::{Availability, InstanceId, NodeId, Timestamp};
+
 use super::host_selection::Search;
 use super::unfit::{Request, UnfitReason};
-use crate::command::{Command, Downtime};
-use crate::replication::StandbyDecision;
 use crate::schedule::Clock;
 use crate::state::{GUARDED_REMOVAL_SINCE, State};
-use crate::types::{Availability, InstanceId, NodeId, Timestamp};
 
 /// How long a host that has booted may lack its networks, mounts and runners.
 const BOOT_MS: u64 = 60 * 1000;

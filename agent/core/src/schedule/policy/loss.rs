@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use blixard_model::types::{Failover, InstanceId, NodeId, Resources, VmName};
+
 use super::preemption;
 use crate::lease::is_frozen_without;
 use crate::membership::Voters;
@@ -17,7 +19,6 @@ use crate::schedule::placement::neighbours::{Role, dependents, desired_instances
 use crate::schedule::placement::unfit::{Request, UnfitReason, check_capacity};
 use crate::schedule::placement::{batch, placing};
 use crate::state::{FailoverState, ManualFailoverReason, QueueOrder, State};
-use crate::types::{Failover, InstanceId, NodeId, Resources, VmName};
 
 /// Maximum number of instances per lost node for which the most nearly suitable node is named.
 const MAX_DETAILS: usize = 8;

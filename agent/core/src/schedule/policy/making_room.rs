@@ -2,15 +2,16 @@
 
 use std::cmp::Reverse;
 
+use blixard_model::command::{InstancePhase, RelocationReason};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, NodeId, VmName};
+
 use super::relocation::{self, Relocation};
-use crate::command::{InstancePhase, RelocationReason};
-use crate::manifest::VmSpec;
 use crate::schedule::maintenance::budget::Budget;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{Neighbours, Role, Tenancy, anchors, dependents, desired_instances};
 use crate::schedule::placement::unfit::{Request, UnfitReason};
 use crate::state::{Placement, State};
-use crate::types::{InstanceId, NodeId, VmName};
 
 /// Maximum number of nodes that are tried for one instance.
 const MAX_NODES: usize = 32;

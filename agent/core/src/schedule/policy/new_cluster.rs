@@ -5,13 +5,14 @@
 
 use std::cell::LazyCell;
 
+use blixard_model::command::{RULES_SINCE, RelocationReason};
+use blixard_model::types::{Failover, InstanceId, NodeId};
+
 use super::relocation::{self, Goal, Relocation};
 use super::spread::{WAIT_MS, WINDOW_MS};
-use crate::command::{RULES_SINCE, RelocationReason};
 use crate::schedule::Clock;
 use crate::schedule::placement::host_selection::Search;
 use crate::state::{EpochPhase, Node, Placement, State};
-use crate::types::{Failover, InstanceId, NodeId};
 
 /// Returns whether a listed server has yet to join, or a host that has just joined cannot run the instance yet.
 pub(crate) fn awaits_hosts(state: &State, id: &InstanceId, clock: Clock) -> bool {

@@ -7,13 +7,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use blixard_model::types::{InstanceId, NodeId, Priority, Resources};
+
 use crate::schedule::maintenance::budget::Budget;
 use crate::schedule::placement::capacity::Room;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{Role, anchors, dependents};
 use crate::schedule::placement::unfit::Request;
 use crate::state::{Placement, State};
-use crate::types::{InstanceId, NodeId, Priority, Resources};
 
 /// Maximum number of nodes whose victims are compared.
 const MAX_NODES: usize = 32;

@@ -3,15 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use blixard_model::command::InstancePhase;
+use blixard_model::types::InstanceId;
+
 use super::making_room;
 use super::relocation::{self, Goal, Loads, Relocation};
-use crate::command::InstancePhase;
 use crate::schedule::Clock;
 use crate::schedule::maintenance::budget::Budget;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::start_order;
 use crate::state::State;
-use crate::types::InstanceId;
 
 /// Maximum number of pending instances for which moves are sought.
 const MAX_PENDING: usize = 100;

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::RelocationReason;
-use crate::manifest::{LiveMode, Strategy, VmSpec};
-use crate::migration::Outcome;
-use crate::replication::CopyState;
+use blixard_model::command::RelocationReason;
+use blixard_model::manifest::{LiveMode, Strategy, VmSpec};
+use blixard_model::migration::Outcome;
+use blixard_model::replication::CopyState;
+use blixard_model::types::{InstanceId, NodeId};
+
 use crate::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use crate::schedule::placement::capacity::Room;
 use crate::schedule::placement::host_selection::Search;
@@ -17,7 +19,6 @@ use crate::schedule::placement::neighbours::{Role, anchors, dependents};
 use crate::schedule::placement::ranking::Rank;
 use crate::schedule::placement::unfit::Request;
 use crate::state::{Placement, Rollout, State};
-use crate::types::{InstanceId, NodeId};
 
 /// By how many thousandths a move for balance or load must leave its target below the former level of its source.
 const MARGIN: u64 = 100;

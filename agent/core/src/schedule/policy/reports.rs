@@ -3,9 +3,10 @@
 //! Hosts check those needs after a new manifest and after a boot. Without a wait, the first to report would get every
 //! instance. Some hosts never meet a need, so the limit of a wait depends on what it delays.
 
+use blixard_model::types::{Availability, InstanceId, Need, Timestamp};
+
 use crate::schedule::{Clock, UnfitReason};
 use crate::state::{Node, State};
-use crate::types::{Availability, InstanceId, Need, Timestamp};
 
 /// For a host to look for what it already has.
 const CHECK_MS: u64 = 1000;

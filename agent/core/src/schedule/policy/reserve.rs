@@ -6,15 +6,16 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::{Command, SchedulingDecision};
+use blixard_model::types::{InstanceId, NodeId};
+
 use super::loss::{self, Outage};
-use crate::command::{Command, SchedulingDecision};
 use crate::membership::Voters;
 use crate::schedule::Clock;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::anchors;
 use crate::schedule::placement::placing;
 use crate::state::{Admission, QueueOrder, State};
-use crate::types::{InstanceId, NodeId};
 
 /// Maximum number of instances that are checked together.
 const MAX_BATCH: usize = 128;

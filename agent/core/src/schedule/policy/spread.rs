@@ -5,13 +5,14 @@
 //! booted. So does one that has stayed beside another through its host's reboot. For a cluster's first start, see
 //! `new_cluster`.
 
+use blixard_model::command::{Command, InstancePhase};
+use blixard_model::types::{Availability, InstanceId, NodeId};
+
 use super::new_cluster;
-use crate::command::{Command, InstancePhase};
 use crate::schedule::maintenance::budget::Budget;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::{Clock, stop_for};
 use crate::state::{Instance, Node, Rollout, State};
-use crate::types::{Availability, InstanceId, NodeId};
 
 /// How long after a host's boot a second replica waits for other hosts.
 pub(crate) const WAIT_MS: u64 = 30 * 1000;

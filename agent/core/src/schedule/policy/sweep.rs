@@ -6,10 +6,12 @@
 
 use std::ops::Bound;
 
+use blixard_model::command::{Command, InstancePhase, RelocationReason, SchedulingDecision};
+use blixard_model::replication::StandbyDecision;
+use blixard_model::types::InstanceId;
+
 use super::new_cluster::LateHosts;
 use super::relocation::{self, Goal, Loads, Relocation};
-use crate::command::{Command, InstancePhase, RelocationReason, SchedulingDecision};
-use crate::replication::StandbyDecision;
 use crate::schedule::maintenance::budget::{Budget, Readiness, readiness};
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{Neighbours, Role, Tenancy};
@@ -17,7 +19,6 @@ use crate::schedule::placement::start_order;
 use crate::schedule::placement::unfit_standbys::UnfitStandbys;
 use crate::schedule::{Clock, stop_for};
 use crate::state::{Placement, State};
-use crate::types::InstanceId;
 
 /// How long a node must have been up and reachable to receive an optional move.
 const STABLE_MS: u64 = 60 * 1000;

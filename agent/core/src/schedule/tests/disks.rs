@@ -1,11 +1,12 @@
 //! Tests of placement by the real size of volumes. The node has 4096 MiB of disk space.
 
-use crate::command::{Command, InstancePhase, Reply, VolumeDirectory};
-use crate::manifest::VmSpec;
+use blixard_model::command::{Command, InstancePhase, Reply, VolumeDirectory};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::NodeId;
+
 use crate::reconcile::report_volumes;
 use crate::schedule::{Capacity, PlacementChange, UnfitReason};
 use crate::state::tests::{Fixture, id, vm};
-use crate::types::NodeId;
 
 const NODE: NodeId = NodeId(1);
 

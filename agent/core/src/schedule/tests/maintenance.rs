@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::{Downtime, InstancePhase, Reply, RolloutStep, TaskSpec, VmReport};
-use crate::manifest::{UpdatePolicy, VmSpec};
+use blixard_model::command::{Downtime, InstancePhase, Reply, RolloutStep, TaskSpec, VmReport};
+use blixard_model::manifest::{UpdatePolicy, VmSpec};
+use blixard_model::types::{Availability, Exit, Priority, Resources, VmName};
+use blixard_model::unit::Observed;
+
 use crate::reconcile::should_reboot;
 use crate::schedule::maintenance::admission::check_request;
 use crate::schedule::maintenance::reboots;
@@ -11,8 +14,6 @@ use crate::schedule::placement::prefetch;
 use crate::schedule::*;
 use crate::state::tests::{Fixture, NEXT_BOOT, id, vm};
 use crate::state::{RolloutPhase, StartBlocker};
-use crate::types::{Availability, Exit, Priority, Resources, VmName};
-use crate::unit::Observed;
 
 fn running(nodes: u64, vms: &[(&str, VmSpec)]) -> Fixture {
     let mut fixture = Fixture::of_nodes(nodes);
@@ -177,7 +178,10 @@ fn updates_that_hang_give_up_their_hosts_slots() {
         let small = |name| VmSpec { vcpus: 1, memory_mib: 64, ..vm(&format!("{name}-{release}"), 1) };
         let mut manifest = crate::state::tests::manifest(&[("db", small("db")), ("web", small("web"))]);
         manifest.cluster.updates_per_host.0 = 1;
-        fixture.propose(Command::OfferManifest { manifest, from: crate::command::ManifestOrigin::User(String::new()) });
+        fixture.propose(Command::OfferManifest {
+            manifest,
+            from: blixard_model::command::ManifestOrigin::User(String::new()),
+        });
     };
     let mut fixture = Fixture::of_nodes(1);
     declare(&mut fixture, "a");

@@ -1,10 +1,11 @@
 //! Placement on hosts that offer more vCPUs than they have CPUs.
 
-use crate::command::{Command, InstancePhase, NodeInfo, Reply, TaskSpec};
-use crate::manifest::VmSpec;
+use blixard_model::command::{Command, InstancePhase, NodeInfo, Reply, TaskSpec};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Generation, NodeId, Resources};
+
 use crate::schedule::{Capacity, PlacementChange, UnfitReason};
 use crate::state::tests::{Fixture, node_info, register, vm};
-use crate::types::{Generation, NodeId, Resources};
 
 /// Returns a cluster of hosts with these numbers of CPUs, each overcommitted four times.
 fn cluster(cpus: &[u32]) -> Fixture {

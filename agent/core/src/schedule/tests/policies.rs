@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::{InstancePhase, NodeInfo, RelocationReason};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::Availability;
 use serde_json::json;
 
-use crate::command::{InstancePhase, NodeInfo, RelocationReason};
-use crate::manifest::VmSpec;
 use crate::schedule::*;
 use crate::state::tests::{Fixture, id, node_info, register, ruled, vm};
-use crate::types::Availability;
 
 fn of(name: &str, replicas: usize, vcpus: u32, priority: u16) -> (&str, VmSpec) {
     (name, VmSpec { vcpus, memory_mib: 64, priority: priority.to_string().parse().unwrap(), ..vm(name, replicas) })
@@ -107,7 +107,7 @@ fn the_reserve_defers_new_instances_and_is_used_by_a_failover() {
         fixture.converge_in_slices(budget);
         assert_eq!(counts(&fixture), [0, 4, 4]);
         fixture.revive(1);
-        fixture.join(4, crate::types::NodeRole::Worker);
+        fixture.join(4, blixard_model::types::NodeRole::Worker);
         fixture.converge_in_slices(budget);
         assert_eq!(counts(&fixture).iter().sum::<usize>(), 10);
     }
@@ -159,7 +159,7 @@ fn rebalance_proposes_spread_before_balance_and_nothing_for_an_even_cluster() {
 fn rebalance_separates_busy_guests_but_does_not_move_a_hot_spot() {
     let mut fixture = Fixture::of_nodes(2);
     let larger = NodeInfo {
-        resources: crate::types::Resources { cpus: 8, ..node_info().resources },
+        resources: blixard_model::types::Resources { cpus: 8, ..node_info().resources },
         max_vcpus: Some(4),
         ..node_info()
     };

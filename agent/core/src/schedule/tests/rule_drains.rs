@@ -1,13 +1,13 @@
 //! Tests of placement rules while hosts are drained and return.
 
+use blixard_model::manifest::VmSpec;
+use blixard_model::migration::Mobility;
+use blixard_model::types::Availability;
 use serde_json::json;
 
-use crate::manifest::VmSpec;
-use crate::migration::Mobility;
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
 use crate::schedule::*;
 use crate::state::tests::{Fixture, id, ruled, vm};
-use crate::types::Availability;
 
 fn start(mut fixture: Fixture, vms: &[(&str, VmSpec)]) -> Fixture {
     fixture.declare(vms);
@@ -95,7 +95,7 @@ fn a_drain_gives_scarce_capacity_to_the_higher_priority() {
 fn an_everywhere_vm_of_higher_priority_gets_a_new_host_before_waiting_vms() {
     let agent = VmSpec { priority: "900".parse().unwrap(), ..ruled(vm("monitor", 3), json!({ "everywhere": true })) };
     let mut fixture = start(Fixture::of_nodes(1), &[("big", with_priority("big", 4, "500")), ("monitor", agent)]);
-    fixture.join(2, crate::types::NodeRole::Worker);
+    fixture.join(2, blixard_model::types::NodeRole::Worker);
     fixture.converge();
     assert_eq!((fixture.nodes_of("monitor"), fixture.node_of("big-0")), (vec![1, 2, 0], None));
 }

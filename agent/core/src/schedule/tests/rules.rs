@@ -1,14 +1,14 @@
 //! Tests of the placement rules of VMs.
 
+use blixard_model::command::{Downtime, InstancePhase, NodeInfo, RelocationReason, Reply, SchedulingDecision};
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::CopyReport;
+use blixard_model::types::{Availability, Labels};
 use serde_json::json;
 
-use crate::command::{Downtime, InstancePhase, NodeInfo, RelocationReason, Reply, SchedulingDecision};
-use crate::manifest::VmSpec;
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
-use crate::replication::CopyReport;
 use crate::schedule::*;
 use crate::state::tests::{DB, Fixture, NEXT_BOOT, assert_refused, db, id, node_info, register, ruled, vm};
-use crate::types::{Availability, Labels};
 
 fn reasons(fixture: &Fixture, instance: &str) -> Vec<Vec<String>> {
     let state = &fixture.state;
@@ -213,7 +213,7 @@ fn a_failback_migrates_live_and_restarts_the_guest_after_a_failure_and_a_delay()
     assert_eq!(fixture.decisions(), relocate(true));
     fixture.settle();
     assert_eq!(fixture.migration().to, NodeId(3));
-    let decision = crate::migration::Decision::Abort(crate::migration::Failure::TimedOut);
+    let decision = blixard_model::migration::Decision::Abort(blixard_model::migration::Failure::TimedOut);
     fixture.decide(Command::DecideMigration { instance: id(DB), decision });
     assert_eq!(fixture.decisions(), []);
     fixture.pass_time(300);
@@ -283,11 +283,11 @@ fn an_everywhere_vm_has_one_instance_on_each_host_up_to_its_replicas() {
     fixture.converge();
     assert_eq!((fixture.nodes_of("agent"), spare(&fixture)), (vec![1, 0, 3, 0, 0], [1, 3, 4].into()));
     fixture.revive(2);
-    let resources = crate::types::Resources { cpus: 1, ..<_>::default() };
+    let resources = blixard_model::types::Resources { cpus: 1, ..<_>::default() };
     fixture.propose(register(2, NodeInfo { resources, ..node_info() }));
     assert_eq!(spare(&fixture), [3, 4].into(), "a full host is waiting for an instance");
     fixture.propose(register(2, node_info()));
-    (4..=6).for_each(|node| _ = fixture.join(node, crate::types::NodeRole::Worker));
+    (4..=6).for_each(|node| _ = fixture.join(node, blixard_model::types::NodeRole::Worker));
     fixture.converge();
     assert_eq!(fixture.nodes_of("agent"), [1, 2, 3, 4, 5]);
 }
@@ -324,7 +324,7 @@ fn an_instance_is_held_until_one_replica_of_each_vm_in_after_is_ready() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("app", ruled(vm("app", 1), json!({ "after": ["db"] }))), ("db", vm("db", 2))]);
     fixture.settle();
-    let observed = crate::unit::Observed { armed: Some(crate::types::NodeEpoch(1)), ..<_>::default() };
+    let observed = blixard_model::unit::Observed { armed: Some(blixard_model::types::NodeEpoch(1)), ..<_>::default() };
     let starts =
         |fixture: &Fixture| crate::reconcile::reconcile(NodeId(1), &fixture.state, &observed, &<_>::default()).len();
     assert_eq!((fixture.node_of("app-0"), starts(&fixture)), (Some(1), 0));

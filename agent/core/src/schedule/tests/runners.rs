@@ -1,15 +1,15 @@
 //! No instance is placed on, or stopped for, a node on which it cannot start.
 
+use blixard_model::command::{Downtime, InstancePhase, NodeInfo};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Availability, Exit};
 use serde_json::json;
 
-use crate::command::{Downtime, InstancePhase, NodeInfo};
-use crate::manifest::VmSpec;
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
 use crate::schedule::maintenance::reboots;
 use crate::schedule::placement::prefetch::{self, Prefetch};
 use crate::schedule::*;
 use crate::state::tests::{DB, Fixture, db, id, node_info, register, ruled, vm};
-use crate::types::{Availability, Exit};
 
 fn running(nodes: u64, vms: &[(&str, VmSpec)]) -> Fixture {
     let mut fixture = Fixture::of_nodes(nodes);
@@ -296,7 +296,7 @@ fn predictions_include_an_instance_that_is_stopping_for_the_host() {
 
 #[test]
 fn the_first_host_to_report_a_new_need_does_not_get_all_replicas() {
-    let need: crate::types::Need = "bridge:br0".parse().unwrap();
+    let need: blixard_model::types::Need = "bridge:br0".parse().unwrap();
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", VmSpec { needs: [need.clone()].into(), ..vm("web", 2) })]);
     let applied = fixture.now();
@@ -421,10 +421,10 @@ fn a_primary_reboots_only_once_its_standby_has_sealed_the_copy() {
     let reboots = |fixture: &Fixture| {
         let on_worker = fixture.state.assignment(NodeId(1), fixture.index).state().unwrap();
         assert_eq!(on_worker.is_handing_over(NodeId(1)), fixture.state.is_handing_over(NodeId(1)));
-        crate::reconcile::should_reboot(NodeId(1), &fixture.state, &[], &crate::unit::Observed::default())
+        crate::reconcile::should_reboot(NodeId(1), &fixture.state, &[], &blixard_model::unit::Observed::default())
     };
     assert!(!reboots(&fixture), "the standby may yet find that its copy is not complete");
-    fixture.report_copy(2, crate::replication::CopyReport::Sealed);
+    fixture.report_copy(2, blixard_model::replication::CopyReport::Sealed);
     assert!(reboots(&fixture), "even if the standby can no longer start the instance");
 }
 

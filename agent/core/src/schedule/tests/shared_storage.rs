@@ -1,11 +1,12 @@
 //! Tests of the placement and failover of VMs on shared storage.
 
-use crate::command::{Command, InstancePhase, NodeInfo, Reply};
+use blixard_model::command::{Command, InstancePhase, NodeInfo, Reply};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{BootTime, Failover, Need, NodeEpoch, NodeId};
+
 use crate::lease::Grants;
-use crate::manifest::VmSpec;
 use crate::schedule::{Capacity, UnfitReason};
 use crate::state::tests::{Fixture, id, node_info, register, vm};
-use crate::types::{BootTime, Failover, Need, NodeEpoch, NodeId};
 
 const MOUNT: &str = "mount:/mnt";
 const RESET: &str = "fence:reset";

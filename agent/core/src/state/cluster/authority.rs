@@ -14,14 +14,14 @@
 //! Both CAs certify the same name and key, so nothing else about a member changes. The old CA does not cross-sign the
 //! new one, so join tokens and the configuration of hosts that have yet to join must be regenerated.
 //!
-//! [`Command::ReportRotation`]: crate::command::Command::Rotated
+//! [`Command::ReportRotation`]: blixard_model::command::Command::Rotated
 
+use blixard_model::command::Reply;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Hash, NodeId, RotationStep, SecretId};
 use serde::{Deserialize, Serialize};
 
-use crate::command::Reply;
-use crate::refusal::Refusal;
 use crate::state::{Cluster, State};
-use crate::types::{Hash, NodeId, RotationStep, SecretId};
 
 /// A CA rotation in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -130,11 +130,12 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::Command;
+    use blixard_model::types::{NodeRole, Timestamp};
+
     use super::*;
-    use crate::command::Command;
     use crate::state::tests::{Fixture, new_node};
     use crate::state::{EpochOrigin, InitialNode};
-    use crate::types::{NodeRole, Timestamp};
 
     const OLD: &[u8] = &[1];
     const NEW: &[u8] = b"new";

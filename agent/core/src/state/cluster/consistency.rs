@@ -9,13 +9,13 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::Reply;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Hash, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::REPLACE_NODE_HINT;
-use crate::command::Reply;
-use crate::refusal::Refusal;
 use crate::state::State;
-use crate::types::{Hash, NodeId};
 
 /// One round of comparing the servers' state hashes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -110,8 +110,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::Command;
+
     use super::*;
-    use crate::command::Command;
     use crate::state::tests::Fixture;
 
     const NOBODY: [u64; 0] = [];

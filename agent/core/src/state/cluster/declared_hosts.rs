@@ -4,10 +4,11 @@
 //! data. A host that lost its disk still has its declared key, but must not be mistaken for its former node, which may
 //! have voted, so it gets new ids. `apply` refuses any other credential for the name before it checks membership.
 
-use crate::command::{NewNode, Reply};
-use crate::refusal::Refusal;
+use blixard_model::command::{NewNode, Reply};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{ClusterEpoch, NodeName, PublicKey, Timestamp};
+
 use crate::state::State;
-use crate::types::{ClusterEpoch, NodeName, PublicKey, Timestamp};
 
 impl State {
     pub(in crate::state) fn admit_declared(
@@ -47,12 +48,13 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{Command, ManifestOrigin};
+    use blixard_model::manifest::DeclaredNode;
+    use blixard_model::types::{Hash, NodeId, RaftId, TokenId};
+
     use super::*;
-    use crate::command::{Command, ManifestOrigin};
-    use crate::manifest::DeclaredNode;
     use crate::state::InitialNode;
     use crate::state::tests::{Fixture, manifest, new_node};
-    use crate::types::{Hash, NodeId, RaftId, TokenId};
 
     const KEY: PublicKey = PublicKey::from_bytes([1; 32]);
     const OTHER: PublicKey = PublicKey::from_bytes([2; 32]);

@@ -3,9 +3,10 @@
 //! The plan of such an operation names the VMs that will be down because no other host can run them. The cluster may
 //! change after the plan was shown, so the scheduler leaves only those VMs down; see `schedule::maintenance::drains`.
 
-use crate::command::{Downtime, Reply};
+use blixard_model::command::{Downtime, Reply};
+use blixard_model::types::{Level, NodeId, VmName};
+
 use crate::state::State;
-use crate::types::{Level, NodeId, VmName};
 
 /// The feature level from which accepted downtime is recorded. At earlier levels, a drain stops every instance.
 pub const ACCEPTED_DOWNTIME_SINCE: Level = Level(7);

@@ -1,11 +1,12 @@
 //! Cordoning, draining and rebooting nodes, and moving or restarting instances on request.
 
-use crate::command::{Downtime, Reply};
-use crate::manifest::LiveMode;
-use crate::refusal::Refusal;
+use blixard_model::command::{Downtime, Reply};
+use blixard_model::manifest::LiveMode;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Availability, Failover, Hash, InstanceId, Level, NodeId, Timestamp};
+
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EpochPhase, NodeEvent, State, StopReason};
-use crate::types::{Availability, Failover, Hash, InstanceId, Level, NodeId, Timestamp};
 
 /// The feature level from which the time of a reboot is recorded.
 const BOOT_TIME_SINCE: Level = Level(7);

@@ -19,13 +19,13 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::{NewNode, Reply};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Address, ClusterEpoch, Generation, NodeId, NodeName, NodeRole, RaftId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{NewNode, Reply};
-use crate::refusal::Refusal;
 use crate::state::rows::Dirty;
 use crate::state::{ClusterEvent, EpochPhase, FailoverState, NodeEvent, NodeLiveness, State};
-use crate::types::{Address, ClusterEpoch, Generation, NodeId, NodeName, NodeRole, RaftId, Timestamp};
 
 /// How an epoch other than the first began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -267,17 +267,17 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{Command, InstancePhase, TaskSpec};
+    use blixard_model::manifest::VmSpec;
+    use blixard_model::service::ServiceReport;
+    use blixard_model::types::{BootTime, Hash, Resources, TaskId, TokenId};
+    use blixard_model::unit::Observed;
+
     use super::*;
-    use crate::command::{Command, InstancePhase, TaskSpec};
     use crate::lease::Grants;
-    use crate::manifest::VmSpec;
     use crate::reconcile::{KnownAttempts, reconcile};
     use crate::schedule::schedule;
-    use crate::service::ServiceReport;
     use crate::state::tests::{Fixture, TAG, assert_refused, id, new_node, vm};
-    use crate::types::BootTime;
-    use crate::types::{Hash, Resources, TaskId, TokenId};
-    use crate::unit::Observed;
 
     const HERE: NodeId = NodeId(1);
 
@@ -460,7 +460,7 @@ mod tests {
         let mut fixture = Fixture::of_nodes(1);
         let nobody = fixture.begin_epoch(InitialNode::Survivor(NodeId(2)));
         assert_eq!(nobody, Err(BeginEpochError::NotAMember { node: NodeId(2) }));
-        let host = NewNode { understands: crate::types::Level(0), ..new_node(3) };
+        let host = NewNode { understands: blixard_model::types::Level(0), ..new_node(3) };
         let old = fixture.begin_epoch(InitialNode::Newcomer { host: &host, replaces: false });
         assert!(matches!(old, Err(BeginEpochError::Refused(Refusal::AgentTooOld { .. }))));
     }

@@ -24,16 +24,16 @@
 //! epoch. The end of the epoch proves that the instance has stopped. The state has no clock, so the leader's lease
 //! tracking (`crate::lease`) and the node's fence decide when an epoch ends.
 
+use blixard_model::command::{InstancePhase, Reply};
+use blixard_model::manifest::VmSpec;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{InstancePhase, Reply};
-use crate::manifest::VmSpec;
-use crate::refusal::Refusal;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{
     AbortReason, Admission, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State,
 };
-use crate::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 
 #[cfg(test)]
 mod tests;
@@ -135,7 +135,7 @@ impl State {
             Some(ManualFailoverReason::Declared)
         } else if spec.disk_mib > 0 && !spec.volumes.is_replicated() {
             Some(ManualFailoverReason::LocalState)
-        } else if crate::types::Need::has_unfenced_storage(&spec.needs) {
+        } else if blixard_model::types::Need::has_unfenced_storage(&spec.needs) {
             Some(ManualFailoverReason::SharedStorage)
         } else {
             self.manual_cluster_reason()

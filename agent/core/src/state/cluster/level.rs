@@ -1,10 +1,11 @@
 //! The cluster's feature level, which selects the behaviour of `apply`. The leader raises it; see
 //! [`upgrade`](crate::upgrade).
 
-use crate::command::Reply;
-use crate::refusal::Refusal;
+use blixard_model::command::Reply;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Level, NodeName};
+
 use crate::state::{ClusterEvent, State};
-use crate::types::{Level, NodeName};
 
 impl State {
     /// Returns the feature level, or `None` before the cluster is bootstrapped.
@@ -35,10 +36,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::{Command, NewNode, Reply};
+    use blixard_model::command::{Command, NewNode, Reply};
+    use blixard_model::types::{Level, NodeId, NodeRole};
+
     use crate::state::Table;
     use crate::state::tests::{BOOT, Fixture, address, new_node, node_info, vm};
-    use crate::types::{Level, NodeId, NodeRole};
 
     const NEXT: Level = Level(Level::NEWEST.0 + 1);
 

@@ -1,10 +1,11 @@
 //! Cluster members: admission, registration and reachability.
 
-use crate::command::{Downtime, NewNode, NodeInfo, Reply};
-use crate::manifest::LiveMode;
-use crate::refusal::{NodeRef, Refusal};
+use blixard_model::command::{Downtime, NewNode, NodeInfo, Reply};
+use blixard_model::manifest::LiveMode;
+use blixard_model::refusal::{NodeRef, Refusal};
+use blixard_model::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
+
 use crate::state::{Lease, Node, NodeEvent, NodeLiveness, State};
-use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
 
 /// Maximum number of members, so that joining hosts cannot exhaust memory.
 const MAX_NODES: usize = 10_000;
@@ -156,10 +157,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::Command;
+    use blixard_model::types::{Hash, RaftId, Resources};
+
     use super::*;
-    use crate::command::Command;
     use crate::state::tests::{BOOT, Fixture, address, new_node, node_info, register};
-    use crate::types::{Hash, RaftId, Resources};
 
     #[test]
     fn a_name_that_is_taken_is_refused_to_another_host() {

@@ -11,15 +11,15 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::{Downtime, Reply};
+use blixard_model::format;
+use blixard_model::manifest::LiveMode;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Availability, Level, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Downtime, Reply};
-use crate::format;
-use crate::manifest::LiveMode;
-use crate::refusal::Refusal;
 use crate::state::State;
 use crate::state::storage::volumes::LocalVolumes;
-use crate::types::{Availability, Level, NodeId, Timestamp};
 
 /// The feature level from which a halt withdraws the request to reboot, and resuming renews it.
 const RESUME_SINCE: Level = Level(7);
@@ -183,8 +183,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{Command, InstancePhase};
+
     use super::*;
-    use crate::command::{Command, InstancePhase};
     use crate::schedule::maintenance::reboots::next;
     use crate::state::tests::{Fixture, NEXT_BOOT, assert_refused, id, vm};
 
@@ -199,7 +200,7 @@ mod tests {
     }
 
     fn boots(fixture: &mut Fixture, node: u64, boot: u8) {
-        fixture.start_agent(node, crate::types::Hash::from_bytes([boot; 32]));
+        fixture.start_agent(node, blixard_model::types::Hash::from_bytes([boot; 32]));
         fixture.arm(node);
     }
 

@@ -8,11 +8,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::{Downtime, Reply};
-use crate::refusal::{CopyRefusal, InstanceList, Refusal};
+use blixard_model::command::{Downtime, Reply};
+use blixard_model::refusal::{CopyRefusal, InstanceList, Refusal};
+use blixard_model::types::{Exit, InstanceId, Level, NodeId, Timestamp};
+
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{AbortReason, Instance, InstanceEvent, LostReason, NodeEvent, State};
-use crate::types::{Exit, InstanceId, Level, NodeId, Timestamp};
 
 /// The feature level from which a removal also counts volumes that are no longer declared and not yet retained.
 const UNDECLARED_VOLUMES_SINCE: Level = Level(7);
@@ -200,11 +201,12 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{Command, InstancePhase, TaskPhase, TaskReport, TaskSpec};
+    use blixard_model::manifest::VmSpec;
+    use blixard_model::types::{RaftId, Resources, TaskId};
+
     use super::*;
-    use crate::command::{Command, InstancePhase, TaskPhase, TaskReport, TaskSpec};
-    use crate::manifest::VmSpec;
     use crate::state::tests::{Fixture, assert_refused, id, new_node, vm};
-    use crate::types::{RaftId, Resources, TaskId};
 
     fn remove(node: u64) -> Command {
         Command::RemoveNode { node: NodeId(node), dead: false, abandon_volumes: false }

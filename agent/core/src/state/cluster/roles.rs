@@ -1,10 +1,11 @@
 //! Which nodes are servers. Each server has a Raft id; these are sequential and never reused.
 
-use crate::command::Reply;
-use crate::manifest::MAX_SERVERS;
-use crate::refusal::Refusal;
+use blixard_model::command::Reply;
+use blixard_model::manifest::MAX_SERVERS;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{NodeId, NodeRole, RaftId};
+
 use crate::state::{Node, NodeEvent, State};
-use crate::types::{NodeId, NodeRole, RaftId};
 
 impl State {
     /// Returns the nodes that are servers or are becoming servers.
@@ -86,10 +87,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{Command, ManifestOrigin};
+    use blixard_model::types::Failover;
+
     use super::*;
-    use crate::command::{Command, ManifestOrigin};
     use crate::state::tests::{Fixture, manifest, vm};
-    use crate::types::Failover;
 
     #[test]
     fn a_joining_node_becomes_a_server_if_one_is_needed() {

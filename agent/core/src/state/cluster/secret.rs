@@ -7,10 +7,11 @@
 //! prefixed with the id of its secret, and nodes report their secrets by these ids. `Reseal` replaces everything sealed
 //! with the current secret in a single entry, provided that every signing server has the next secret.
 
-use crate::command::{Reply, ResealedKey};
-use crate::refusal::Refusal;
+use blixard_model::command::{Reply, ResealedKey};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Hash, NodeId, SecretId, SecretIds};
+
 use crate::state::{Cluster, Node, OtherCa, State};
-use crate::types::{Hash, NodeId, SecretId, SecretIds};
 
 impl Cluster {
     /// Returns the id of the cluster secret that seals the CA key.
@@ -78,10 +79,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::Command;
+    use blixard_model::types::{Level, NodeRole, RaftId};
+
     use super::*;
-    use crate::command::Command;
     use crate::state::tests::{BOOT, Fixture, address, new_node, node_info};
-    use crate::types::{Level, NodeRole, RaftId};
 
     const OLD: SecretId = SecretId([2; 8]);
     const NEW: SecretId = SecretId([3; 8]);

@@ -13,11 +13,11 @@
 
 use std::collections::BTreeSet;
 
+use blixard_model::command::{Reply, ShutdownStep};
+use blixard_model::types::{Hash, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Reply, ShutdownStep};
 use crate::state::{ClusterEvent, State, StopReason};
-use crate::types::{Hash, NodeId, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shutdown {

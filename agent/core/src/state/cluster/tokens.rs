@@ -3,12 +3,12 @@
 //! The state stores a hash of the token's secret. A single entry redeems the token and admits the host, so only one of
 //! several racing hosts succeeds, and a refused host does not consume the token.
 
+use blixard_model::command::{NewNode, Reply};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{ClusterEpoch, Hash, NodeId, NodeRole, Timestamp, TokenId};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{NewNode, Reply};
-use crate::refusal::Refusal;
 use crate::state::State;
-use crate::types::{ClusterEpoch, Hash, NodeId, NodeRole, Timestamp, TokenId};
 
 /// Maximum number of stored tokens.
 pub const MAX_TOKENS: usize = 100;
@@ -151,11 +151,12 @@ fn is_same_host(member: &crate::state::Node, host: &NewNode) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::Command;
+    use blixard_model::types::RaftId;
+
     use super::*;
-    use crate::command::Command;
     use crate::state::InitialNode;
     use crate::state::tests::{Fixture, TAG, new_node};
-    use crate::types::RaftId;
 
     const ID: TokenId = TokenId(7);
     const HOUR: u64 = 3600 * 1000;

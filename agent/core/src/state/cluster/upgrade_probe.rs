@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::Reply;
-use crate::refusal::Refusal;
+use blixard_model::command::Reply;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::NodeId;
+
 use crate::state::State;
-use crate::types::NodeId;
 
 pub(in crate::state) type UpgradeProbes = BTreeMap<NodeId, String>;
 

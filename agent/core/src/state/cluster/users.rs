@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::{Reply, User};
-use crate::refusal::Refusal;
+use blixard_model::command::{Reply, User};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Hash, UserName};
+
 use crate::state::State;
-use crate::types::{Hash, UserName};
 
 /// Maximum number of users. Every remote call scans them.
 pub const MAX_USERS: usize = 1000;
@@ -58,10 +59,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::Command;
+    use blixard_model::types::{Timestamp, UserRole};
+
     use super::*;
-    use crate::command::Command;
     use crate::state::tests::{Fixture, assert_refused};
-    use crate::types::{Timestamp, UserRole};
 
     fn user(secret: &str) -> User {
         let certificate = Hash::of(secret.as_bytes());

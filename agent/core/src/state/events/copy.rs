@@ -1,8 +1,7 @@
 //! The events of a standby's copy. Add new variants at the end: the position is part of the encoding.
 
+use blixard_model::types::NodeName;
 use serde::{Deserialize, Serialize};
-
-use crate::types::NodeName;
 
 /// An event of the copy of an instance's volumes. Its node is the standby.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

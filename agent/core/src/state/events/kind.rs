@@ -3,16 +3,16 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use serde::{Deserialize, Serialize};
-
-use super::{CopyEvent, Event, MigrationEvent};
-use crate::command::{AuditAction, RelocationReason};
-use crate::fence::SuspensionOutcome;
-use crate::state::EpochOrigin;
-use crate::types::{
+use blixard_model::command::{AuditAction, RelocationReason};
+use blixard_model::fence::SuspensionOutcome;
+use blixard_model::types::{
     Availability, ClusterEpoch, Exit, ExitCause, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName,
     VmName,
 };
+use serde::{Deserialize, Serialize};
+
+use super::{CopyEvent, Event, MigrationEvent};
+use crate::state::EpochOrigin;
 
 /// The content of an event. It refers to nodes by name instead of id, because an event may outlive its node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

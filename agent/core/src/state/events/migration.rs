@@ -1,9 +1,8 @@
 //! The events of a live migration. Add new variants at the end: the position is part of the encoding.
 
+use blixard_model::migration::Failure;
+use blixard_model::types::NodeName;
 use serde::{Deserialize, Serialize};
-
-use crate::migration::Failure;
-use crate::types::NodeName;
 
 /// An event of a migration. Its node is the one on which the instance is placed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

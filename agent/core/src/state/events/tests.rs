@@ -1,11 +1,11 @@
+use blixard_model::command::{InstancePhase, NodeInfo, VmReport};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Exit, Failover, Labels, NodeEpoch};
 use proptest::prelude::*;
 
 use super::super::tests::{Fixture, id, manifest, new_node, node_info, register, vm};
 use super::super::*;
 use super::*;
-use crate::command::{InstancePhase, NodeInfo, VmReport};
-use crate::manifest::VmSpec;
-use crate::types::{Exit, Failover, Labels, NodeEpoch};
 
 /// Checks that every change to placements and nodes in an entry has exactly one event, in order, and that there are no
 /// spurious events.

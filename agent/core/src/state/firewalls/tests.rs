@@ -1,8 +1,8 @@
+use blixard_model::command::{Command, InstancePhase, ManifestOrigin, NodeInfo};
+use blixard_model::manifest::{ManifestError, VmSpec};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo};
-use crate::manifest::{ManifestError, VmSpec};
 use crate::predict::reach::{Path, paths};
 use crate::state::Assignment;
 use crate::state::tests::{Fixture, node_info, register, vm};

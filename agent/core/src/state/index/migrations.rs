@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use blixard_model::types::{InstanceId, NodeId, Resources};
+
 use super::{ResourceLedger, set};
 use crate::state::{Instance, State};
-use crate::types::{InstanceId, NodeId, Resources};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Migrations {

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
-use crate::manifest::{Strategy, VmSpec};
+use blixard_model::manifest::{Strategy, VmSpec};
+use blixard_model::types::{Level, Priority, Resources};
+
 use crate::state::Instance;
-use crate::types::{Level, Priority, Resources};
 
 /// The position of an instance in the queue. Earlier fields outweigh later ones, and the name breaks ties.
 ///

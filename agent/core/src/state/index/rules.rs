@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use crate::command::RULES_SINCE;
-use crate::manifest::PlacementRules;
+use blixard_model::command::RULES_SINCE;
+use blixard_model::manifest::PlacementRules;
+use blixard_model::types::{InstanceId, VmName};
+
 use crate::state::packed::Packed;
 use crate::state::{Instance, State, Vm};
-use crate::types::{InstanceId, VmName};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Rules {

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::{CopyState, Standby};
+use blixard_model::types::{InstanceId, Level, NodeId, Resources};
+
 use super::{ResourceLedger, set};
-use crate::manifest::VmSpec;
-use crate::replication::{CopyState, Standby};
 use crate::state::{Instance, State};
-use crate::types::{InstanceId, Level, NodeId, Resources};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Standbys {

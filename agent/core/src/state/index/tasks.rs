@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use blixard_model::types::{TaskId, TaskName, Timestamp};
+
 use super::{SortedIndex, set};
 use crate::state::workload::tasks::{SINCE, is_in_future};
 use crate::state::{State, Task};
-use crate::types::{TaskId, TaskName, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct TaskQueues {

@@ -1,12 +1,13 @@
+use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo, Reply};
+use blixard_model::manifest::{HostPorts, PrivateNetwork, VmSpec};
+use blixard_model::network::Endpoint;
+use blixard_model::replication::CopyReport;
+use blixard_model::types::{Hash, NodeRole, Term, TunnelKey};
+
 use super::*;
-use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo, Reply};
-use crate::manifest::{HostPorts, PrivateNetwork, VmSpec};
-use crate::network::Endpoint;
 use crate::predict::plan::plan;
-use crate::replication::CopyReport;
 use crate::state::Assignment;
 use crate::state::tests::{Fixture, assert_refused, db, id, manifest, new_node, node_info, register, vm};
-use crate::types::{Hash, NodeRole, Term, TunnelKey};
 
 fn registration(node: u64, key: u8, blocked: &[u64]) -> Command {
     let faults = blocked.iter().map(|peer| (NodeId(*peer), PathFault::Blocked)).collect();
@@ -207,7 +208,8 @@ fn placements_wait_for_a_host_that_is_slow_to_set_up_a_new_network() {
     fixture.propose(slow);
     fixture.index += 600;
     offer(&mut fixture, "10.80.0.0/24", "web", vm("web", 2));
-    let decisions = |ms| crate::schedule::schedule(&fixture.state, crate::types::Timestamp(fixture.now().0 + ms)).len();
+    let decisions =
+        |ms| crate::schedule::schedule(&fixture.state, blixard_model::types::Timestamp(fixture.now().0 + ms)).len();
     assert_eq!([3000, 5000, 60_000].map(decisions), [0, 1, 2]);
 }
 

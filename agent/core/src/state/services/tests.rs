@@ -1,16 +1,16 @@
+use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep};
+use blixard_model::manifest::VmSpec;
+use blixard_model::network::{Endpoint, Tunnel};
+use blixard_model::types::{Availability, Failover, LeaseTerms, Term, Timestamp, TunnelKey};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep};
 use crate::lease::failover_wait;
-use crate::manifest::VmSpec;
-use crate::network::{Endpoint, Tunnel};
 use crate::predict::forecast::{Drain, Forecast, drain_plan};
 use crate::schedule::floating::has_other_host;
 use crate::schedule::maintenance::shutdown;
 use crate::state::tests::{Fixture, assert_refused, id, manifest, node_info, register, vm};
 use crate::state::{Assignment, InitialNode};
-use crate::types::{Availability, Failover, LeaseTerms, Term, Timestamp, TunnelKey};
 
 const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
 const INTERNAL: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 190);
@@ -189,7 +189,7 @@ fn a_difference_names_only_what_changes_and_its_effect() {
     manual["failover"] = "manual".into();
     let [before, after] = [service(), manual].map(|web| serde_json::from_value(json!({ "web": web })).unwrap());
     assert_eq!(
-        crate::manifest::services::differences(&before, &after).next().unwrap().to_string(),
+        blixard_model::manifest::services::differences(&before, &after).next().unwrap().to_string(),
         "change service web: automatic failover → manual failover; its floating address may move, which ends open connections"
     );
 }

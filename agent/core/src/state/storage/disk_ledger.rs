@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::VolumeDirectory;
-use crate::types::{InstanceId, NodeId, Resources};
+use blixard_model::command::VolumeDirectory;
+use blixard_model::types::{InstanceId, NodeId, Resources};
 
 /// An instance's node, and the resources that it reserves there.
 type Reservation = Option<(NodeId, Resources)>;

@@ -1,9 +1,10 @@
 //! What a node asks of the cluster when the disk with an instance's volumes, or with their copy, returns errors.
 
-use crate::command::Command;
-use crate::replication::{CopyReport, Handover};
+use blixard_model::command::Command;
+use blixard_model::replication::{CopyReport, Handover};
+use blixard_model::types::{Failover, InstanceId, NodeId};
+
 use crate::state::State;
-use crate::types::{Failover, InstanceId, NodeId};
 
 impl State {
     /// Returns the command that stops relying on the failed disk of `node` for an instance, if one is due.

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::{Command, VolumeDirectory};
-use crate::replication::Fate;
-use crate::state::{Absence, CopyEvent, State, StopReason, VolumeLocation, Volumes};
-use crate::types::{Generation, InstanceId, Level, NodeId, Timestamp};
+use blixard_model::command::{Command, VolumeDirectory};
+use blixard_model::replication::Fate;
+use blixard_model::types::{Generation, InstanceId, Level, NodeId, Timestamp};
+use blixard_model::unit::Volumes;
+
+use crate::state::{Absence, CopyEvent, State, StopReason, VolumeLocation};
 
 /// The feature level from which `apply` switches an instance to its newest volumes.
 const SINCE: Level = Level(8);

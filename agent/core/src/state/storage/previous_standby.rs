@@ -2,9 +2,10 @@
 //!
 //! It exists only while its copy is current. If the replacement ends early, or the primary is lost, it is the standby again.
 
-use crate::replication::{CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Standby};
+use blixard_model::replication::{CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Standby};
+use blixard_model::types::{Attempt, InstanceId, NodeId};
+
 use crate::state::{CopyEvent, Instance, State};
-use crate::types::{Attempt, InstanceId, NodeId};
 
 impl State {
     /// Returns an instance's previous standby, unless its host is confirmed dead.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::{MAX_SAVED_BYTES, Reply, SavedFiles};
-use crate::refusal::Refusal;
+use blixard_model::command::{MAX_SAVED_BYTES, Reply, SavedFiles};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{InstanceId, NodeId};
+
 use crate::state::State;
-use crate::types::{InstanceId, NodeId};
 
 impl State {
     pub fn saved_files(&self) -> &BTreeMap<InstanceId, SavedFiles> {
@@ -47,8 +48,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{Command, InstancePhase};
+
     use super::*;
-    use crate::command::{Command, InstancePhase};
     use crate::state::tests::{Fixture, vm};
 
     #[test]

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::types::{Hash, InstanceId, Level, Need, NodeId};
+
 use crate::state::State;
-use crate::types::{Hash, InstanceId, Level, Need, NodeId};
 
 /// The feature level from which hosts register the identities of their mounts.
 pub const STORAGE_IDS_SINCE: Level = Level(8);

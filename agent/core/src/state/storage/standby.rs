@@ -1,14 +1,18 @@
 //! The cluster's record of standbys: their assignment, the reports on their copies, and their promotion. The protocol
-//! is described in [`crate::replication`].
+//! is described in [`blixard_model::replication`].
 
-use crate::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
-use crate::manifest::VmSpec;
-use crate::migration::Failure;
-use crate::refusal::{CopyRefusal, Refusal};
-use crate::replication::{CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
+use blixard_model::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
+use blixard_model::manifest::VmSpec;
+use blixard_model::migration::Failure;
+use blixard_model::refusal::{CopyRefusal, Refusal};
+use blixard_model::replication::{
+    CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision,
+};
+use blixard_model::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
+use blixard_model::unit::Volumes;
+
 use crate::state::dispatch::Stamp;
-use crate::state::{CopyEvent, EpochPhase, Instance, InstanceEvent, State, Volumes};
-use crate::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
+use crate::state::{CopyEvent, EpochPhase, Instance, InstanceEvent, State};
 
 fn refuse(id: &InstanceId, why: CopyRefusal) -> Refusal {
     Refusal::Copy { instance: id.clone(), why }

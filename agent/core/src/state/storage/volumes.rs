@@ -17,14 +17,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::command::{Reply, VolumeDirectory};
+use blixard_model::manifest::VmSpec;
+use blixard_model::refusal::Refusal;
+use blixard_model::replication::Fate;
+use blixard_model::types::{Generation, InstanceId, Level, NodeId};
+use blixard_model::unit::Volumes;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Reply, VolumeDirectory};
-use crate::manifest::VmSpec;
-use crate::refusal::Refusal;
-use crate::replication::Fate;
 use crate::state::{Instance, Placement, State};
-use crate::types::{Generation, InstanceId, Level, NodeId};
 
 /// The feature level from which volumes are tracked.
 pub const SINCE: Level = Level(2);
@@ -34,15 +35,6 @@ pub const MOVE_TO_COPY_SINCE: Level = Level(7);
 
 /// Maximum number of volume directories that a node may report.
 pub const MAX_DIRECTORIES: usize = 20_000;
-
-/// The volumes of an instance.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Volumes {
-    /// The generation that created the volumes; 0 if they predate tracking.
-    pub since: Generation,
-    /// Whether the node has reported the volumes. If so, the instance must not start without them.
-    pub exist: bool,
-}
 
 /// An instance's volumes and the node that holds them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -104,7 +96,7 @@ impl State {
     }
 
     /// Returns the instances with retained volumes that exist and that no declaration uses, each with their node.
-    pub fn unclaimed_volumes(&self) -> impl Iterator<Item = (&InstanceId, NodeId)> {
+    pub fn undeclared_volumes(&self) -> impl Iterator<Item = (&InstanceId, NodeId)> {
         self.retained_volumes
             .iter()
             .filter(move |(id, location)| location.volumes.exist && self.volumes_on(id).is_none())

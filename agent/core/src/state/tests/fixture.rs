@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use blixard_model::command::{InstancePhase, ManifestOrigin, VmReport};
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Failover, Hypervisor, NodeRole, Nonce, RaftId};
+
 use super::super::*;
 use super::{index, vms};
-use crate::command::{InstancePhase, ManifestOrigin, VmReport};
-use crate::manifest::Manifest;
 use crate::schedule::schedule;
-use crate::types::{Failover, Hypervisor, NodeRole, Nonce, RaftId};
 
 /// A state and the log that produced it. Tests of other modules use it too.
 #[derive(Clone, Default)]

@@ -1,7 +1,8 @@
 //! Checks that the indexes agree with a full scan of the rows.
 
+use blixard_model::command::{InstancePhase, TaskPhase, TaskSpec};
+
 use super::*;
-use crate::command::{InstancePhase, TaskPhase, TaskSpec};
 
 pub fn usage_is_the_sum_of_placements(state: &State) {
     for node in state.nodes.keys() {
@@ -86,7 +87,7 @@ fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
     assert_eq!(nodes(&mut fixture, None, Command::RunTask(task)), [0; 0]);
     let place = Command::PlaceTask { task: TaskId(1), node: NodeId(1) };
     assert_eq!(nodes(&mut fixture, Some(TERM), place), [1]);
-    let over = crate::command::TaskReport {
+    let over = blixard_model::command::TaskReport {
         task: TaskId(1),
         phase: TaskPhase::Ended(Exit::Exited(0)),
         message: String::new(),

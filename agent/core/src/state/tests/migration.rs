@@ -1,11 +1,12 @@
 //! A cluster whose guests can migrate, for tests of migrations.
 
-use crate::command::{Command, InstancePhase, NodeInfo, Reply, VmReport};
-use crate::manifest::VmSpec;
-use crate::migration::{Failure, Migration, Mobility, Outcome, Phase, Report};
-use crate::replication::CopyReport;
+use blixard_model::command::{Command, InstancePhase, NodeInfo, Reply, VmReport};
+use blixard_model::manifest::VmSpec;
+use blixard_model::migration::{Failure, Migration, Mobility, Outcome, Phase, Report};
+use blixard_model::replication::CopyReport;
+use blixard_model::types::{Level, NodeId};
+
 use crate::state::tests::{Fixture, id, node_info, register};
-use crate::types::{Level, NodeId};
 
 pub const DB: &str = "db-0";
 

@@ -1,8 +1,9 @@
 //! Tests of request deduplication.
 
+use blixard_model::command::{Request, TaskSpec};
+use blixard_model::types::ClientId;
+
 use super::*;
-use crate::command::{Request, TaskSpec};
-use crate::types::ClientId;
 
 #[test]
 fn a_duplicate_request_executes_once_and_gets_the_same_response() {

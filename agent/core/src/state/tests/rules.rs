@@ -1,13 +1,13 @@
 //! A cluster with placement rules, whose hosts do at once what they are told.
 
+use blixard_model::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply, RunnerInventory};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, NodeId, StorePath, Timestamp};
 use serde_json::Value;
 
-use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply, RunnerInventory};
-use crate::manifest::VmSpec;
 use crate::predict::forecast::{Drain, DrainOutcome, DrainedVolumes, Forecast, drain_plan};
 use crate::schedule::{Pass, schedule};
 use crate::state::tests::{Fixture, manifest, node_info, register};
-use crate::types::{InstanceId, NodeId, StorePath, Timestamp};
 
 /// Returns `spec` with the rules of a manifest's `placement` field.
 pub fn ruled(spec: VmSpec, rules: Value) -> VmSpec {

@@ -1,10 +1,11 @@
 //! A cluster with the VM `db`, for tests of standbys.
 
-use crate::command::{Command, InstancePhase, Reply, VolumeDirectory};
-use crate::manifest::{VmSpec, VolumePolicy};
-use crate::replication::{CopyReport, Standby};
+use blixard_model::command::{Command, InstancePhase, Reply, VolumeDirectory};
+use blixard_model::manifest::{VmSpec, VolumePolicy};
+use blixard_model::replication::{CopyReport, Standby};
+use blixard_model::types::{Availability, NodeId};
+
 use crate::state::tests::{Fixture, id, vm};
-use crate::types::{Availability, NodeId};
 
 /// Returns a VM with volumes, of which there are `copies`.
 pub fn db(copies: u8) -> VmSpec {

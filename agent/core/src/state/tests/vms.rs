@@ -1,11 +1,11 @@
 //! Tests of VM ownership and of the changes that the CLI may make to its own VMs.
 
+use blixard_model::command::InstancePhase;
+use blixard_model::manifest::MAX_VMS;
+use blixard_model::migration::Report;
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::InstancePhase;
-use crate::manifest::MAX_VMS;
-use crate::migration::Report;
 
 pub fn stopped_vms_are_unplaced_or_stopping(state: &State) {
     for (id, instance) in &state.instances {

@@ -1,11 +1,11 @@
+use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::Term;
 use serde_json::json;
 
 use super::*;
-use crate::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo};
-use crate::manifest::VmSpec;
 use crate::schedule::Budget;
 use crate::state::tests::{Fixture, id, manifest, node_info, register, vm};
-use crate::types::Term;
 
 fn registration(node: u64, unplugged: Option<&str>) -> Command {
     let capabilities = ["bridge:br1", "link:eno1", "file:/a", "file:/z"].map(|need| need.parse().unwrap()).into();

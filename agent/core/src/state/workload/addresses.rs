@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use blixard_model::manifest::{Networks, VmSpec};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{AddressRange, Failover, Generation, InstanceId, Level, NodeId};
+use blixard_model::unit::{UnitAddresses, VmUnit};
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::{Networks, VmSpec};
-use crate::refusal::Refusal;
 use crate::state::{Instance, State};
-use crate::types::{AddressRange, Failover, Generation, InstanceId, Level, NodeId};
-use crate::unit::{UnitAddresses, VmUnit};
 
 /// The addresses of an instance in a network: at most one for IPv4 and one for IPv6.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -177,11 +177,12 @@ impl Instance {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::{Command, InstancePhase, ManifestOrigin, NewNode, NodeInfo};
+    use blixard_model::manifest::Manifest;
+    use blixard_model::types::{Availability, ClusterId, NodeRole};
+
     use super::*;
-    use crate::command::{Command, InstancePhase, ManifestOrigin, NewNode, NodeInfo};
-    use crate::manifest::Manifest;
     use crate::state::tests::{Fixture, new_node, node_info, register, vm};
-    use crate::types::{Availability, ClusterId, NodeRole};
 
     const OWN: &str = "default";
 

@@ -6,10 +6,12 @@
 //! 2. A guest whose declared runner is equivalent keeps its placement, whatever the update policy.
 //! 3. It changes to that runner only with a new placement, or at the handover of a live migration.
 
-use crate::command::ImageDigest;
-use crate::manifest::VmSpec;
-use crate::state::{Health, Placement, RolloutPhase, State};
-use crate::types::{InstanceId, NodeId, StorePath, VmName};
+use blixard_model::command::ImageDigest;
+use blixard_model::health::Health;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, NodeId, StorePath, VmName};
+
+use crate::state::{Placement, RolloutPhase, State};
 
 impl State {
     fn image_digest(&self, node: NodeId, runner: &StorePath) -> Option<ImageDigest> {

@@ -3,13 +3,13 @@
 //! A host reports its suspensions once it has a quorum again. Kills need no report, because they end the node's epoch.
 //! The cluster cannot tell them from a failure of the host, which therefore counts too.
 
+use blixard_model::command::{InstancePhase, Reply};
+use blixard_model::fence::{SUSPENSION_SINCE, Suspension, SuspensionOutcome};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Failover, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{InstancePhase, Reply};
-use crate::fence::{SUSPENSION_SINCE, Suspension, SuspensionOutcome};
-use crate::refusal::Refusal;
 use crate::state::{Instance, InstanceEvent, State};
-use crate::types::{Failover, NodeId, Timestamp};
 
 /// Interruptions count as consecutive if less than this time lies between them.
 const RECOVERY_MS: u64 = 10 * 60 * 1000;

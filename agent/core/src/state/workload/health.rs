@@ -1,31 +1,10 @@
 //! The health of an instance: the facts from which the scheduler, the budget, plans and `status` reach their verdicts.
 
-use crate::command::InstancePhase;
+use blixard_model::command::InstancePhase;
+use blixard_model::health::Health;
+use blixard_model::types::InstanceId;
+
 use crate::state::{Placement, State};
-use crate::types::{Exit, InstanceId};
-
-/// What a host has last reported about a guest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Health {
-    Starting,
-    /// The guest was ready, and its host is applying a change that needs no restart.
-    Reconfiguring,
-    Ready,
-    Unready,
-    /// An operator or a backup holds the guest. Only its host knows which.
-    Paused,
-    /// The hypervisor has paused the guest at a write that fails.
-    WaitingForDisk,
-    Exited(Exit),
-    Stopped,
-}
-
-impl Health {
-    /// Returns whether the hypervisor has started, and so the guest's volumes exist.
-    pub const fn has_started(self) -> bool {
-        matches!(self, Self::Ready | Self::Unready | Self::Paused | Self::WaitingForDisk)
-    }
-}
 
 impl Placement {
     pub fn health(&self) -> Health {

@@ -3,17 +3,18 @@
 //! Every server holds all instances in memory. Most have only a generation and a placement, so the other fields are
 //! boxed separately. The row format is flat and does not depend on whether that box exists.
 
+use blixard_model::command::InstancePhase;
+use blixard_model::format;
+use blixard_model::manifest::VmSpec;
+use blixard_model::migration::Migrations;
+use blixard_model::replication::Standby;
+use blixard_model::types::{Attempt, Exit, Generation, InstanceId, Level, NodeId, StorePath, Timestamp};
+use blixard_model::unit::Volumes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::command::InstancePhase;
-use crate::format;
-use crate::manifest::VmSpec;
-use crate::migration::Migrations;
-use crate::replication::Standby;
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::restarts::EarlierRestarts;
-use crate::state::{FencingRecord, Placement, ReplicaPhase, SchedulingRecord, Volumes};
-use crate::types::{Attempt, Exit, Generation, InstanceId, Level, NodeId, StorePath, Timestamp};
+use crate::state::{FencingRecord, Placement, ReplicaPhase, SchedulingRecord};
 
 /// One replica of a VM, which may be in the process of removal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -1,16 +1,9 @@
 //! Which hosts have which runners, according to the inventories that they register.
 
-use super::vms::RunnerKey;
-use crate::command::{INVENTORY_SINCE, RunnerInventory, RunnerPresence, RunnersDigest};
-use crate::state::State;
-use crate::types::{NodeId, StorePath};
+use blixard_model::command::{INVENTORY_SINCE, RunnerInventory, RunnerPresence, RunnersDigest};
+use blixard_model::types::{NodeId, StorePath};
 
-impl RunnersDigest {
-    /// Adds a runner to the set, or removes it. The order of the changes does not matter.
-    pub(in crate::state) fn toggle(&mut self, runner: RunnerKey) {
-        self.0 ^= u64::try_from(runner >> 64).expect("half of the key fits");
-    }
-}
+use crate::state::State;
 
 impl State {
     /// Returns the digest of the declared runners, or `None` at a feature level without inventories.

@@ -15,14 +15,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::command::{ManifestReply, Reply};
+use blixard_model::format;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Hash, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{ManifestReply, Reply};
-use crate::format;
-use crate::manifest::Manifest;
 use crate::state::State;
 use crate::state::packed::Packed;
-use crate::types::{Hash, Timestamp};
 
 const MAX_UPLOADS: usize = 4;
 /// How long an upload may make no progress before another sender can take it over, or use its slot.

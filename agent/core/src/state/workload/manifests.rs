@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
-use crate::command::{ManifestOrigin, ManifestReply, Reply};
-use crate::format::{self, VALUES_SINCE};
-use crate::manifest::{
+use blixard_model::command::{ManifestOrigin, ManifestReply, Reply};
+use blixard_model::format::{self, VALUES_SINCE};
+use blixard_model::manifest::{
     AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, firewalls, networks, nodes, services,
 };
-use crate::refusal::Refusal;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Hash, Level, NodeId, Timestamp, VmName};
+use serde::{Deserialize, Serialize};
+
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
-use crate::types::{Hash, Level, NodeId, Timestamp, VmName};
 
 /// The number of recent manifests whose records are listed with their changes.
 pub const MAX_LISTED_MANIFESTS: usize = 256;

@@ -1,16 +1,17 @@
-//! The cluster's record of live migrations, and the handover. The protocol is described in [`crate::migration`].
+//! The cluster's record of live migrations, and the handover. The protocol is described in [`blixard_model::migration`].
 
 use std::num::NonZeroU32;
 
-use crate::command::Reply;
-use crate::manifest::LiveMode;
-use crate::migration::{Decision, Failure, Migration, Migrations, Outcome, Phase, Report, Request};
-use crate::refusal::{MigrationRefusal, Refusal};
-use crate::replication::{CopyState, Handover};
+use blixard_model::command::Reply;
+use blixard_model::manifest::LiveMode;
+use blixard_model::migration::{Decision, Failure, Migration, Migrations, Outcome, Phase, Report, Request};
+use blixard_model::refusal::{MigrationRefusal, Refusal};
+use blixard_model::replication::{CopyState, Handover};
+use blixard_model::types::{Attempt, Failover, Generation, InstanceId, NodeId, Resources, Timestamp};
+
 use crate::state::dispatch::Stamp;
 use crate::state::storage::standby::Succession;
 use crate::state::{InstanceEvent, MigrationEvent, Placement, State};
-use crate::types::{Attempt, Failover, Generation, InstanceId, NodeId, Resources, Timestamp};
 
 fn refuse(id: &InstanceId, why: MigrationRefusal) -> Refusal {
     Refusal::Migration { instance: id.clone(), why }

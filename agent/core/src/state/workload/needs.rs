@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::manifest::VmSpec;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Level, Need, VmName};
+
 use crate::state::packed::Packed;
 use crate::state::{State, Vm};
-use crate::types::{Level, Need, VmName};
 
 /// The feature level that introduced needs.
 const SINCE: Level = Level(5);
@@ -50,8 +51,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::command::NodeInfo;
+
     use super::*;
-    use crate::command::NodeInfo;
     use crate::state::tests::{Fixture, node_info, register, vm};
 
     #[test]
@@ -74,7 +76,7 @@ mod tests {
         fixture.settle();
         assert_eq!(place(&fixture), Some(3));
         // A worker that runs nothing also receives the needs.
-        let assignment = fixture.state.assignment(crate::types::NodeId(2), fixture.index);
+        let assignment = fixture.state.assignment(blixard_model::types::NodeId(2), fixture.index);
         let own = crate::state::Assignment::decode(&assignment.encode(), 0).unwrap().state().unwrap();
         assert_eq!((own.needs(), fixture.state.needs()), (&needs, &needs));
         // The needs of the rollback spec are retained.

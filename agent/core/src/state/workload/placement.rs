@@ -1,13 +1,12 @@
 //! The placement of one instance.
 
+use blixard_model::command::InstancePhase;
+use blixard_model::format;
+use blixard_model::manifest::{Constraints, VmSpec};
+use blixard_model::migration::Mobility;
+use blixard_model::types::{InstanceId, Level, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
+use blixard_model::unit::VmUnit;
 use serde::{Deserialize, Serialize};
-
-use crate::command::InstancePhase;
-use crate::format;
-use crate::manifest::{Constraints, VmSpec};
-use crate::migration::Mobility;
-use crate::types::{InstanceId, Level, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
-use crate::unit::VmUnit;
 
 /// Maximum number of replaced runners that a placement records.
 const MAX_REPLACED_RUNNERS: usize = 16;

@@ -4,18 +4,19 @@
 //! stop, confirmed stop, new placement. If its node is unreachable, the instance is placed elsewhere only once it has
 //! certainly stopped: the node's lease has expired, or an operator has confirmed that the node is dead.
 
-use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
-use crate::manifest::{UpdatePolicy, VmSpec};
-use crate::refusal::{CopyRefusal, MigrationRefusal, Refusal};
-use crate::replication::Handover;
+use blixard_model::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
+use blixard_model::manifest::{UpdatePolicy, VmSpec};
+use blixard_model::refusal::{CopyRefusal, MigrationRefusal, Refusal};
+use blixard_model::replication::Handover;
+use blixard_model::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
+use blixard_model::unit::CrashLoop;
+
 use crate::state::workload::instance::InstanceExtras;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
 use crate::state::{
     Admission, CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason, Transit,
 };
-use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
-use crate::unit::CrashLoop;
 
 /// A replica that joins another one this soon after their host's boot is placed provisionally.
 const PROVISIONAL_MS: u64 = 10 * 60 * 1000;

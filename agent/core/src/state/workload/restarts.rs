@@ -3,10 +3,10 @@
 //! `Placement::restarts` counts the restarts of one runner, because rollouts judge a release by it. The restarts of
 //! earlier placements on the same node are kept separately.
 
+use blixard_model::types::{Level, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::state::{Instance, Placement, State};
-use crate::types::{Level, NodeId};
 
 /// The feature level from which restarts outlive their placement.
 const SINCE: Level = Level(7);

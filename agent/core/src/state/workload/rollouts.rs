@@ -15,13 +15,14 @@
 //! The leader drives the steps; see `schedule::maintenance::rollouts`. Rollouts require feature level 3. At earlier levels, all
 //! instances of a VM are replaced at once.
 
-use crate::command::{Reply, RolloutStep};
-use crate::manifest::{UpdatePolicy, VmSpec};
-use crate::refusal::Refusal;
+use blixard_model::command::{Reply, RolloutStep};
+use blixard_model::manifest::{UpdatePolicy, VmSpec};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{InstanceId, Level, Timestamp, VmName};
+
 use crate::state::packed::Packed;
 use crate::state::workload::vms::unknown;
 use crate::state::{EventKind, Instance, Placement, RolloutEvent, State, Vm};
-use crate::types::{InstanceId, Level, Timestamp, VmName};
 
 mod phases;
 

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::command::InstancePhase;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Failover, InstanceId, Level, NodeId, StorePath, VmName};
+
 use super::vms::{RunnerKey, key_of};
-use crate::command::InstancePhase;
-use crate::manifest::VmSpec;
 use crate::state::{Placement, Rollout, State};
-use crate::types::{Failover, InstanceId, Level, NodeId, StorePath, VmName};
 
 /// The feature level from which a placement records the runners that it has replaced.
 pub(super) const REPLACED_RUNNERS_SINCE: Level = Level(7);

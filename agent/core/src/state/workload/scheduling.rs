@@ -1,28 +1,14 @@
 //! The scheduler's decisions that follow from placement rules and cluster policy, and what the state records of them.
 
-use std::fmt;
-
+use blixard_model::command::{InstancePhase, Reply, SchedulingDecision};
+use blixard_model::refusal::Refusal;
+use blixard_model::replication::Handover;
+use blixard_model::types::{Failover, Generation, InstanceId, NodeId, Timestamp, VmName};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{InstancePhase, RelocationReason, Reply, SchedulingDecision};
-use crate::refusal::Refusal;
-use crate::replication::Handover;
 use crate::state::dispatch::Stamp;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EventKind, Instance, InstanceEvent, State, StopReason};
-use crate::types::{Failover, Generation, InstanceId, NodeId, Timestamp, VmName};
-
-impl fmt::Display for RelocationReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Rule => "satisfies a required placement rule",
-            Self::Spread => "spreads the replicas",
-            Self::Preference => "satisfies a placement preference",
-            Self::Load => "relieves a host with busy CPUs",
-            Self::Balance => "balances the reserved resources",
-        })
-    }
-}
 
 /// What the scheduler needs to know about an instance's past. Without rules or policies, it stays at its default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -12,13 +12,13 @@
 //! From feature level 7, a task that is cancelled or times out while it runs is finished at once, but stays *active*
 //! until its host reports that its processes are gone. Until then it keeps its resources and holds back later runs.
 
+use blixard_model::command::{MAX_MESSAGE_CHARS, MAX_TASK_COMMAND_BYTES, Reply, TaskPhase, TaskReport, TaskSpec};
+use blixard_model::format::{self, VALUES_SINCE};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Exit, Level, NodeId, TaskId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{MAX_MESSAGE_CHARS, MAX_TASK_COMMAND_BYTES, Reply, TaskPhase, TaskReport, TaskSpec};
-use crate::format::{self, VALUES_SINCE};
-use crate::refusal::Refusal;
 use crate::state::State;
-use crate::types::{Exit, Level, NodeId, TaskId, Timestamp};
 
 mod legacy;
 pub(in crate::state) mod ordering;

@@ -1,14 +1,14 @@
 //! VMs and their owners (the manifest or the CLI), and the propagation of VM changes to instances.
 
+use blixard_model::command::{Presence, Reply};
+use blixard_model::manifest::{InvalidField, MAX_VMS, Manifest, VmSpec};
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Generation, Hash, InstanceId, Level, Timestamp, VmName};
 use serde::Deserialize;
 
 use super::manifests::KnownConflict;
-use crate::command::{Presence, Reply};
-use crate::manifest::{InvalidField, MAX_VMS, Manifest, VmSpec};
-use crate::refusal::Refusal;
 use crate::state::packed::Packed;
 use crate::state::{Instance, Owner, State, Vm};
-use crate::types::{Generation, Hash, InstanceId, Level, Timestamp, VmName};
 
 /// The feature level from which a user can stop a manifest-owned VM.
 const STOP_MANIFEST_VM_SINCE: Level = Level(3);

@@ -1,6 +1,6 @@
 //! The rules for servers whose disks stall.
 
-use blixard_core::types::Failover;
+use blixard_model::types::Failover;
 
 use super::{assert_rule, running};
 use crate::mutations::Mutation;

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use blixard_core::command::Command;
-use blixard_core::fence::{FenceReply, FenceRequest};
 use blixard_core::lease::renewal::{self, RenewalStep};
-use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
-use blixard_core::types::{BootTime, Failover, InstanceId};
-use blixard_core::unit::VmUnit;
+use blixard_core::reconcile::{self, KnownAttempts};
+use blixard_model::command::Command;
+use blixard_model::fence::{FenceReply, FenceRequest};
+use blixard_model::types::{BootTime, Failover, InstanceId};
+use blixard_model::unit::{UnitChange, VmUnit};
 
 use super::network::Message;
 use super::{Caller, Event, HostId, MILLISECOND, SECOND, TICK, World};
@@ -320,7 +320,7 @@ impl World {
 
     /// With [`Mutation::AcknowledgesTooEarly`], reports a unit as stopped while it is still running.
     fn report_as_stopped(&mut self, id: HostId, instance: &InstanceId) {
-        use blixard_core::command::{InstancePhase, VmReport};
+        use blixard_model::command::{InstancePhase, VmReport};
         let node = self.hosts[&id].node;
         let (_, state) = self.hosts[&id].agent.as_ref().expect("the agent is running").known();
         let placement = state.instances().get(instance).and_then(|instance| instance.placement.as_ref());

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::Command;
-use blixard_core::fence::Stage;
-use blixard_core::service::floating::{EXPIRY_DELAY, Lifetime, RENEWAL_TIMEOUT_SECONDS};
-use blixard_core::service::{ServiceDirectory, ServiceReport};
-use blixard_core::types::{Attempt, NodeRole};
+use blixard_model::command::Command;
+use blixard_model::fence::Stage;
+use blixard_model::service::floating::{EXPIRY_DELAY, Lifetime, RENEWAL_TIMEOUT_SECONDS};
+use blixard_model::service::{ServiceDirectory, ServiceReport};
+use blixard_model::types::{Attempt, NodeRole};
 
 use super::{Event, HostId, MILLISECOND, SECOND, Time, World};
 use crate::cluster::{self, FLOATING};

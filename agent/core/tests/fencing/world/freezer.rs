@@ -1,7 +1,7 @@
 //! The cgroup freezer, as the fence's process uses it.
 
-use blixard_core::fence::SliceState;
-use blixard_core::types::Failover;
+use blixard_model::fence::SliceState;
+use blixard_model::types::Failover;
 
 use super::units::GROUP_KILL;
 use super::{Caller, Event, HostId, MILLISECOND, Time, World};

@@ -1,9 +1,9 @@
 //! The simulated network between the hosts.
 
-use blixard_core::command::{Command, NewNode};
 use blixard_core::driver::{Message as RaftMessage, RefusedMessage};
 use blixard_core::state::Assignment;
-use blixard_core::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId};
+use blixard_model::command::{Command, NewNode};
+use blixard_model::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId};
 
 use super::{Event, HostId, SECOND, World};
 use crate::server::{Output, Response};

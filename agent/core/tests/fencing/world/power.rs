@@ -1,8 +1,8 @@
 //! Host shutdown and boot: abrupt or graceful, with the current disk or an earlier image.
 
-use blixard_core::command::Command;
-use blixard_core::fence::FenceRequest;
-use blixard_core::types::{Availability, Failover, Hash};
+use blixard_model::command::Command;
+use blixard_model::fence::FenceRequest;
+use blixard_model::types::{Availability, Failover, Hash};
 
 use super::units::BOUND_KILL;
 use super::{Caller, Event, HostId, MILLISECOND, SECOND, Taps, Time, World};

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use blixard_core::command::{Command, Entry, NewNode};
 use blixard_core::driver::{Position, Recovered};
 use blixard_core::state::{Absence, EpochOrigin, InitialNode, State};
-use blixard_core::types::{ClusterEpoch, NodeId, NodeRole, RaftId, Term, Timestamp};
+use blixard_model::command::{Command, Entry, NewNode};
+use blixard_model::types::{ClusterEpoch, NodeId, NodeRole, RaftId, Term, Timestamp};
 use blixard_testkit::fixture;
 use blixard_testkit::sim::raft;
 

@@ -1,7 +1,7 @@
 //! The host components below the agent: systemd, the launcher, the fence and the hardware watchdog.
 
-use blixard_core::fence::{Action, FenceReply, FenceRequest, SliceState, Stage};
-use blixard_core::types::{Failover, InstanceId, Nonce};
+use blixard_model::fence::{Action, FenceReply, FenceRequest, SliceState, Stage};
+use blixard_model::types::{Failover, InstanceId, Nonce};
 
 use super::{Caller, Event, HostId, MILLISECOND, SECOND, Time, World};
 use crate::host::{FenceProcess, HardwareWatchdog, RunPhase, Unit, UnitName};
@@ -72,7 +72,7 @@ impl World {
         let now = self.now;
         let host = self.host(id);
         if host.fence.is_none() && host.goes_down.is_none() {
-            let fence = blixard_core::fence::Fence::default();
+            let fence = blixard_model::fence::Fence::default();
             let process = FenceProcess {
                 life,
                 fence,
@@ -116,7 +116,7 @@ impl World {
             _ => {
                 let early = if mutation == Mutation::StartsAtTheEnd { 1_000_000_000 } else { 0 };
                 let is_start = matches!(request, FenceRequest::Start { .. });
-                let at = if is_start { blixard_core::types::BootTime(at.0.saturating_sub(early)) } else { at };
+                let at = if is_start { blixard_model::types::BootTime(at.0.saturating_sub(early)) } else { at };
                 process.fence.handle(at, &request, |instance| host.group(instance, run))
             }
         };

@@ -1,6 +1,6 @@
 //! An operator who does what `blixard status` suggests for an instance whose volumes are missing.
 
-use blixard_core::command::Command;
+use blixard_model::command::Command;
 
 use crate::disk::{BLOCKS, Directory, Image};
 use crate::host::Part;
@@ -62,7 +62,7 @@ impl World {
     fn restore_missing_volumes(&mut self, host: usize) {
         let own = &self.hosts[host];
         let is_ready = own.reaches_cluster() && own.has(Part::Disk) && own.assignments.is_empty() && own.view.is_some();
-        // Like any restore, this one first ends the claims of the relay.
+        // Like any restore, this one first ends the guarantees of the relay.
         if !is_ready || own.process.is_some() || !self.diverge(host) {
             return;
         }

@@ -3,11 +3,11 @@
 use std::num::NonZeroU16;
 use std::ops::Range;
 
-use blixard_core::command::Command;
-use blixard_core::manifest::{LiveMode, MigrationPolicy, VmSpec, VolumePolicy};
-use blixard_core::migration::{Phase, Report};
 use blixard_core::predict::forecast::DrainedVolumes;
-use blixard_core::types::{Availability, Failover, NodeId};
+use blixard_model::command::Command;
+use blixard_model::manifest::{LiveMode, MigrationPolicy, VmSpec, VolumePolicy};
+use blixard_model::migration::{Phase, Report};
+use blixard_model::types::{Availability, Failover, NodeId};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::Tracing;
 

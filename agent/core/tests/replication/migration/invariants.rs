@@ -1,7 +1,7 @@
 //! The guarantees of migrations, checked against the memory in the hypervisors. Those of the disks apply as well.
 
-use blixard_core::command::Command;
-use blixard_core::migration::Phase;
+use blixard_model::command::Command;
+use blixard_model::migration::Phase;
 
 use crate::guest::Memory;
 use crate::invariants::Invariant;

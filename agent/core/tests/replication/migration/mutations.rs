@@ -1,10 +1,11 @@
 //! Mutations: bugs injected into each step of a migration, each of which the simulation must detect.
 
-use blixard_core::command::Command;
-use blixard_core::migration::{Order, Phase, Report, Step};
-use blixard_core::reconcile::{Reason, UnitAction, UnitChange};
+use blixard_core::reconcile::{Reason, UnitAction};
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
+use blixard_model::command::Command;
+use blixard_model::migration::{Order, Phase, Report, Step};
+use blixard_model::types::NodeId;
+use blixard_model::unit::UnitChange;
 use blixard_testkit::sim::seeds::assert_violates;
 
 use super::history::simulate;

@@ -1,7 +1,7 @@
 //! The source's relay: sends the guest, puts it on hold, and resumes it after a failure.
 
-use blixard_core::migration::{Failure, Report};
-use blixard_core::types::{Attempt, NodeId, StorePath};
+use blixard_model::migration::{Failure, Report};
+use blixard_model::types::{Attempt, NodeId, StorePath};
 
 use super::{Hold, Message, Mutation, Position, Stream, TIMEOUT_STEPS, error};
 use crate::guest::RunState;

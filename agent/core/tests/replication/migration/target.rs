@@ -1,12 +1,12 @@
 //! The target's launcher and relay: they receive the guest, request the handover, and resume the guest after it.
 
-use blixard_core::migration::{Failure, Order, Report};
-use blixard_core::replication;
-use blixard_core::types::{Attempt, NodeId};
+use blixard_model::migration::{Failure, Order, Report};
+use blixard_model::replication;
+use blixard_model::types::{Attempt, NodeId};
 
 use super::{Hold, Message, Mutation, Position, error};
 use crate::disk::{BLOCKS, Expected};
-use crate::guest::{Guest, RunState, Stage};
+use crate::guest::{RunState, Stage, WritingGuest};
 use crate::world::World;
 
 impl World {
@@ -97,7 +97,10 @@ impl World {
         let is_delivered = if self.is_connected(host) { !self.fails(30) } else { self.fails(15) };
         match is_delivered.then(|| self.stream(host).messages.pop_front()).flatten() {
             Some(Message::Guest(guest)) => {
-                self.set_stage(host, Stage::Running(Guest { state: RunState::Arrived, is_mirrored: false, ..guest }));
+                self.set_stage(
+                    host,
+                    Stage::Running(WritingGuest { state: RunState::Arrived, is_mirrored: false, ..guest }),
+                );
                 self.hosts[host].lost_boot = None;
                 if self.migrations.mutation == Mutation::SkipsConfirmation {
                     self.advance(host, Position::Sealing);

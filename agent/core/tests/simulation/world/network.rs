@@ -1,7 +1,7 @@
 //! The simulated network between the servers.
 
 use blixard_core::driver::{Checkpoint, Message};
-use blixard_core::types::RaftId;
+use blixard_model::types::RaftId;
 use raft::eraftpb::MessageType;
 
 use super::super::disk::State;

@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::RunnerInventory;
-use blixard_core::limits;
-use blixard_core::types::{NodeName, StorePath};
 use blixard_host::net::link::is_bridge;
 use blixard_host::systemd::Units;
+use blixard_model::command::RunnerInventory;
+use blixard_model::limits;
+use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

@@ -1,9 +1,9 @@
 //! The digests from which the cluster learns whether a new runner of a disk image requires a restart.
 
-use blixard_core::command::ImageDigests;
-use blixard_core::types::StorePath;
 use blixard_host::runner::Runner;
 use blixard_host::systemd::AbsentRunners;
+use blixard_model::command::ImageDigests;
+use blixard_model::types::StorePath;
 use blixard_proto::api as proto;
 
 #[derive(Default)]

@@ -1,10 +1,10 @@
 //! Join tokens, CA rotation and secret rotation. The host that handles the request generates or seals all secrets.
 
 use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
-use blixard_core::command::{Command, CommandResponse, Reply, ResealedKey};
-use blixard_core::limits;
 use blixard_core::state::State;
-use blixard_core::types::{Hash, NodeRole, TokenId};
+use blixard_model::command::{Command, CommandResponse, Reply, ResealedKey};
+use blixard_model::limits;
+use blixard_model::types::{Hash, NodeRole, TokenId};
 use blixard_proto::api as proto;
 use tonic::Status;
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::{Command, Downtime};
-use blixard_core::manifest::LiveMode;
 use blixard_core::predict::forecast::{Drain, DrainKind, DrainedVolumes, ForecastError, drain_plan};
 use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, State};
-use blixard_core::types::NodeId;
-use blixard_core::{limits, replication};
+use blixard_model::command::{Command, Downtime};
+use blixard_model::manifest::LiveMode;
+use blixard_model::types::NodeId;
+use blixard_model::{limits, replication};
 use blixard_proto::api as proto;
 use tonic::Status;
 

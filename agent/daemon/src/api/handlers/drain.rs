@@ -1,10 +1,10 @@
 //! Cordons, drains and uncordons nodes, and restarts instances.
 
-use blixard_core::command::{Command, Downtime};
-use blixard_core::manifest::LiveMode;
 use blixard_core::predict::forecast::{Drain, DrainKind, DrainedVolumes};
 use blixard_core::schedule::maintenance::admission::BUDGETED_REQUESTS_SINCE;
-use blixard_core::types::{Availability, Generation, InstanceId};
+use blixard_model::command::{Command, Downtime};
+use blixard_model::manifest::LiveMode;
+use blixard_model::types::{Availability, Generation, InstanceId};
 use blixard_proto::api as proto;
 use tonic::Status;
 

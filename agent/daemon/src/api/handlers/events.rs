@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::limits;
 use blixard_core::state::{Event, State};
+use blixard_model::limits;
 use blixard_proto::api as proto;
 use futures_util::stream;
 use tokio::sync::watch;
@@ -130,9 +130,9 @@ fn page(state: &State, after: u64, filter: &EventFilter) -> Result<proto::Events
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, NewNode};
     use blixard_core::state::MAX_EVENTS;
-    use blixard_core::types::{ClusterId, Hash, Level, NodeId, NodeRole, Term, Timestamp};
+    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::types::{ClusterId, Hash, Level, NodeId, NodeRole, Term, Timestamp};
 
     use super::*;
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::firewall::Counter;
-use blixard_core::limits;
 use blixard_core::predict::reach::{self, Path, Verdict};
-use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_core::state::State;
-use blixard_core::types::{Hash, InstanceId, VmName};
+use blixard_model::firewall::Counter;
+use blixard_model::limits;
+use blixard_model::refusal::{LIST_VMS_HINT, vm_not_found};
+use blixard_model::types::{Hash, InstanceId, VmName};
 use blixard_proto::api as proto;
 use blixard_sys::boot_time;
 use futures_util::future::join_all;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
-use blixard_core::limits;
 use blixard_core::schedule::{LossEstimate, LossEstimator};
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_model::limits;
+use blixard_model::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
 use tokio::sync::watch;
 use tonic::Status;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::limits;
 use blixard_core::schedule::JobProgress;
-use blixard_core::types::{InstanceId, NodeName, Timestamp};
+use blixard_model::limits;
+use blixard_model::types::{InstanceId, NodeName, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, VolumeOperation};

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_cluster::transport::{API, ApiResponse, ProxyError, ReplayBody, ReplayRequest, mark_for_host};
-use blixard_core::limits;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
-use blixard_core::unit::{HostUsage, Usage, VmUnit};
 pub use blixard_host::guest::exec::GuestStream;
 use blixard_host::nix::Archives;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::limits;
+use blixard_model::types::{InstanceId, NodeId, NodeName, StorePath};
+use blixard_model::unit::{HostUsage, Usage, VmUnit};
 use blixard_proto::api as proto;
 use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
 use blixard_proto::rpc::{Routing, Rpc};
@@ -87,7 +87,7 @@ pub trait Instances: Send + Sync {
     /// Returns the resource usage that this host has recorded.
     fn usage_history(&self) -> History;
     /// Returns what the network service has done.
-    fn network_status(&self) -> blixard_host::net::exchange::Status;
+    fn network_status(&self) -> blixard_host::net::exchange::NetworkStatus;
 }
 
 /// Returns how long a server waits for the target host to start its response to `request`.

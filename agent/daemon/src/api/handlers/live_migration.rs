@@ -1,12 +1,12 @@
 //! Decides whether a move or a drain migrates guests live.
 
-use blixard_core::command::Command;
-use blixard_core::manifest::LiveMode;
-use blixard_core::migration::{BlockedReason, SINCE};
 use blixard_core::predict::forecast::DrainPlan;
 use blixard_core::schedule::maintenance::migrations::{blocked_reason, live_mode};
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_model::command::Command;
+use blixard_model::manifest::LiveMode;
+use blixard_model::migration::{BlockedReason, SINCE};
+use blixard_model::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 use tonic::Status;

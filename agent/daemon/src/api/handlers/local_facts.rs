@@ -10,7 +10,7 @@ use blixard_cluster::server::{Handle, RaftStatus, now};
 use blixard_cluster::transport::{API, ProxyError, ReplayBody};
 use blixard_core::lease::margin::Margin;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, Need, NodeId, Timestamp};
+use blixard_model::types::{InstanceId, Need, NodeId, Timestamp};
 use blixard_proto::api as proto;
 use blixard_sys::boot_time;
 use futures_util::future::join_all;

@@ -1,7 +1,7 @@
 //! Streams the logs of instances and tasks from this host's journal.
 
-use blixard_core::limits;
 use blixard_host::systemd::journal::{Journal, JournalError, Line, LogQuery, LogSource};
+use blixard_model::limits;
 use blixard_proto::api as proto;
 use futures_util::StreamExt as _;
 use tokio_stream::Stream;

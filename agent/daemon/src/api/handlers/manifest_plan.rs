@@ -2,13 +2,13 @@
 //! the volumes change.
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::manifest::Manifest;
 use blixard_core::predict::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
-use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
-use blixard_core::types::InstanceId;
 use blixard_host::runner::{Runner, live_update};
 use blixard_host::volumes::changes;
+use blixard_model::manifest::Manifest;
+use blixard_model::refusal::RefusalReason;
+use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use tonic::Status;
 

@@ -1,10 +1,10 @@
 //! Applies and lists manifests, and selects a pending manifest to accept.
 
-use blixard_core::command::{Command, CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
-use blixard_core::limits;
-use blixard_core::manifest::Manifest;
 use blixard_core::state::State;
-use blixard_core::types::{Hash, NodeId, NodeName};
+use blixard_model::command::{Command, CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
+use blixard_model::limits;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{Hash, NodeId, NodeName};
 use blixard_proto::api as proto;
 use tonic::{Response, Status};
 

@@ -3,15 +3,15 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use blixard_core::command::Command;
-use blixard_core::limits;
-use blixard_core::manifest::LiveMode;
-use blixard_core::migration::Phase;
-use blixard_core::refusal::{CopyRefusal, Refusal, RefusalReason};
-use blixard_core::replication::{self, Handover};
 use blixard_core::schedule::{Capacity, UnfitReason};
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_model::command::Command;
+use blixard_model::limits;
+use blixard_model::manifest::LiveMode;
+use blixard_model::migration::Phase;
+use blixard_model::refusal::{CopyRefusal, Refusal, RefusalReason};
+use blixard_model::replication::{self, Handover};
+use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
 use tonic::Status;

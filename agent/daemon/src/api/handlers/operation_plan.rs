@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_cluster::server::{RaftStatus, now};
-use blixard_core::command::{Command, Entry};
-use blixard_core::manifest::Manifest;
 use blixard_core::membership::{check_removal, is_working_server};
 use blixard_core::predict::forecast::DrainedVolumes;
-use blixard_core::refusal::{Refusal, RefusalReason};
 use blixard_core::schedule::maintenance::admission::check_request;
 use blixard_core::state::State;
-use blixard_core::types::VmName;
+use blixard_model::command::{Command, Entry};
+use blixard_model::manifest::Manifest;
+use blixard_model::refusal::{Refusal, RefusalReason};
+use blixard_model::types::VmName;
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{self as proto, OperationPlan};
 use blixard_proto::rpc::Rpc;

@@ -3,7 +3,7 @@
 //! The replicated state records an ordinary stop, which the reconciler carries out and confirms. This RPC only ends the
 //! wait for the guest, so a lost request leaves an ordinary stop.
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
 use tonic::Status;

@@ -3,9 +3,9 @@
 
 use blixard_cluster::server::Handle;
 use blixard_cluster::transport::ReplayRequest;
-use blixard_core::command::AuditAction;
-use blixard_core::refusal::LIST_VMS_HINT;
-use blixard_core::types::StorePath;
+use blixard_model::command::AuditAction;
+use blixard_model::refusal::LIST_VMS_HINT;
+use blixard_model::types::StorePath;
 use blixard_proto::api::BringRunnerRequest;
 use prost::Message as _;
 use tonic::Status;

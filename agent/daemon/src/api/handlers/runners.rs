@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::InstancePhase;
-use blixard_core::limits;
-use blixard_core::migration::Mobility;
 use blixard_core::schedule::could_ever_run;
 use blixard_core::schedule::maintenance::migrations::blocked_reason;
 use blixard_core::state::{CachedState, Instance, State};
-use blixard_core::types::{Hypervisor, InstanceId, NodeId, NodeName, StorePath};
+use blixard_model::command::InstancePhase;
+use blixard_model::limits;
+use blixard_model::migration::Mobility;
+use blixard_model::types::{Hypervisor, InstanceId, NodeId, NodeName, StorePath};
 use blixard_proto::api as proto;
 use tonic::Status;
 

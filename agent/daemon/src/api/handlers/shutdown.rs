@@ -1,6 +1,6 @@
 //! Starts and cancels a shutdown of the cluster.
 
-use blixard_core::command::Command;
+use blixard_model::command::Command;
 use blixard_proto::api as proto;
 use tonic::Status;
 

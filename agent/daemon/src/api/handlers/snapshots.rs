@@ -1,9 +1,9 @@
 //! The RPCs through which the volume jobs of other hosts read this host's snapshots.
 
-use blixard_core::limits;
-use blixard_core::types::InstanceId;
 use blixard_host::backup::snapshot_index::HostListing;
 use blixard_host::backup::targets::directory::DirectoryStore;
+use blixard_model::limits;
+use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 use tonic::Status;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_model::types::{InstanceId, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ErrorText;

@@ -4,9 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::TaskId;
 use blixard_host::run_dir::RunDir;
 use blixard_host::task_output::{self, Batch, End, Stream};
+use blixard_model::types::TaskId;
 use blixard_proto::api::{self as proto, TaskOutputEnd};
 use tonic::Status;
 

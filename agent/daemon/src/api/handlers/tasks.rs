@@ -1,7 +1,7 @@
 //! Handles task submissions from users and schedules.
 
-use blixard_core::command::{Command, CommandResponse, Reply, ScheduledRun, TaskOptions, TaskSpec};
-use blixard_core::types::{Resources, Timestamp};
+use blixard_model::command::{Command, CommandResponse, Reply, ScheduledRun, TaskOptions, TaskSpec};
+use blixard_model::types::{Resources, Timestamp};
 use blixard_proto::api as proto;
 use tonic::Status;
 

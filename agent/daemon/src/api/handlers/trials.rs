@@ -1,10 +1,10 @@
 //! The RPCs of test copies. The job that runs one is started like any other volume job.
 
-use blixard_core::limits;
-use blixard_core::types::{InstanceId, StorePath};
-use blixard_core::unit::VmUnit;
 use blixard_host::guest::network;
 use blixard_host::trial::{self, TrialName};
+use blixard_model::limits;
+use blixard_model::types::{InstanceId, StorePath};
+use blixard_model::unit::VmUnit;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use blixard_sys::error_chain;

@@ -1,8 +1,8 @@
 //! The current and the recorded resource usage of this host and its instances.
 
 use blixard_cluster::server::now;
-use blixard_core::types::InstanceId;
-use blixard_core::unit::{Pressure, Usage};
+use blixard_model::types::InstanceId;
+use blixard_model::unit::{Pressure, Usage};
 use blixard_proto::api as proto;
 use futures_util::future::join_all;
 use tonic::Status;

@@ -1,10 +1,10 @@
 //! User management and lookup.
 
 use blixard_cluster::server::now;
-use blixard_core::command::{Command, User};
-use blixard_core::limits;
 use blixard_core::state::CredentialHash;
-use blixard_core::types::{Timestamp, UserName, UserRole};
+use blixard_model::command::{Command, User};
+use blixard_model::limits;
+use blixard_model::types::{Timestamp, UserName, UserRole};
 use blixard_proto::api as proto;
 use tonic::Status;
 

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::Command;
-use blixard_core::state::{Health, State};
-use blixard_core::types::{Generation, InstanceId, VmName};
+use blixard_core::state::State;
+use blixard_model::command::Command;
+use blixard_model::health::Health;
+use blixard_model::types::{Generation, InstanceId, VmName};
 use blixard_proto::api::Freshness;
 use tonic::{Code, Status};
 

@@ -1,10 +1,10 @@
 //! The RPCs that start, list and cancel this host's volume jobs.
 
-use blixard_core::command::AuditAction;
-use blixard_core::limits;
-use blixard_core::types::{InstanceId, NodeName};
 use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_model::command::AuditAction;
+use blixard_model::limits;
+use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::error_chain;

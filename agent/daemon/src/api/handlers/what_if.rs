@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_cluster::server::{RaftStatus, now};
-use blixard_core::command::{ImageDigests, NodeInfo};
-use blixard_core::limits;
-use blixard_core::manifest::Manifest;
 use blixard_core::predict::forecast::{Drain, Forecast, ForecastError, drain_plan};
 use blixard_core::schedule::{Relocation, rebalance};
 use blixard_core::state::State;
-use blixard_core::types::{NodeName, NodeRole, Resources};
 use blixard_host::runner::Runner;
+use blixard_model::command::{ImageDigests, NodeInfo};
+use blixard_model::limits;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::{NodeName, NodeRole, Resources};
 use blixard_proto::api as proto;
 use blixard_proto::api::what_if_request::Change;
 use tonic::Status;

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::command::{AuditAction, Command, CommandResponse};
-use blixard_core::limits;
 use blixard_core::state::State;
-use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
-use blixard_core::untrusted::abbreviate;
+use blixard_model::command::{AuditAction, Command, CommandResponse};
+use blixard_model::limits;
+use blixard_model::types::{Availability, InstanceId, NodeId, VmName};
+use blixard_model::untrusted::abbreviate;
 use tokio::sync::Semaphore;
 use tonic::Status;
 

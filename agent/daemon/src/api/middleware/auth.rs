@@ -8,9 +8,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use blixard_cluster::transport::{API, ApiRequest, ApiResponse};
-use blixard_core::limits;
 use blixard_core::state::CredentialHash;
-use blixard_core::types::{NodeName, UserRole};
+use blixard_model::limits;
+use blixard_model::types::{NodeName, UserRole};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{Freshness, IdentifyRequest, MAX_REPLY_BYTES};
 use blixard_proto::rpc::{Policy, Rpc};

@@ -3,8 +3,8 @@
 
 use std::fmt::Display;
 
-use blixard_core::command::TraceParent;
-use blixard_core::types::{NodeName, UserRole};
+use blixard_model::command::TraceParent;
+use blixard_model::types::{NodeName, UserRole};
 use http::{HeaderMap, HeaderValue};
 use tonic::Status;
 

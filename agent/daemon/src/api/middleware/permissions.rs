@@ -1,6 +1,6 @@
 //! Role permissions beyond the table of RPCs in `blixard_proto::rpc`. The web UI and the CLI have no rules of their own.
 
-use blixard_core::types::UserRole::{self, Admin};
+use blixard_model::types::UserRole::{self, Admin};
 use blixard_proto::rpc::Rpc;
 
 use super::scope::VmScope;

@@ -3,7 +3,7 @@
 //! Some reasons are stored as text, or come from hosts. So names are replaced in the finished text, as whole words.
 
 use blixard_core::state::{Event, EventKind, InstanceEvent, State, StopReason};
-use blixard_core::types::{InstanceId, VmName};
+use blixard_model::types::{InstanceId, VmName};
 use blixard_proto::api as proto;
 
 use super::scope::VmScope;

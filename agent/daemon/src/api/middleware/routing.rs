@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use blixard_cluster::server::{Handle, PROPOSAL_TIMEOUT};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ProxyError, ReplayBody, ReplayRequest};
-use blixard_core::limits::{self, Excess, Limit};
+use blixard_model::limits::{self, Excess, Limit};
 use blixard_proto::api::api_server::ApiServer;
 use blixard_proto::compat::mark_outdated_agent;
 use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};

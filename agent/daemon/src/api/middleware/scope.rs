@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use blixard_cluster::server::Handle;
-use blixard_core::types::{InstanceId, VmName};
+use blixard_model::types::{InstanceId, VmName};
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::ProblemCode;

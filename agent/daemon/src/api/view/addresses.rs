@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use blixard_core::state::{Instance, Reservation, ReservedAddresses, State};
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_proto::api::{Attachment, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

@@ -1,9 +1,9 @@
 //! Describes what happens to instances when their nodes are lost.
 
 use blixard_core::lease::failover_wait;
-use blixard_core::manifest::VmSpec;
 use blixard_core::state::{CachedState, EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
-use blixard_core::types::{Failover, InstanceId, Need, NodeId};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Failover, InstanceId, Need, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{LeaseState, copy_date};
@@ -254,8 +254,8 @@ pub(super) fn manual_reason(why: ManualFailoverReason) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
-    use blixard_core::types::{
+    use blixard_model::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
+    use blixard_model::types::{
         ClusterId, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources,
         RestartPolicy, Term, Timestamp,
     };

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use blixard_core::lease::failover_wait;
 use blixard_core::schedule::floating::{Unfit, lacks_replica, observed_holder, successor, unfit};
 use blixard_core::state::{FailoverState, State};
-use blixard_core::types::{Failover, NodeId, VmName};
+use blixard_model::types::{Failover, NodeId, VmName};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use blixard_core::lease::is_frozen_without;
 use blixard_core::schedule::floating::{has_other_host, lacks_replica, successor};
 use blixard_core::state::State;
-use blixard_core::types::{Failover, InstanceId, NodeId};
+use blixard_model::types::{Failover, InstanceId, NodeId};
 use blixard_proto::api::{AddressOutage, OperationPlan};
 
 /// The code of an address with automatic failover that has no other host.

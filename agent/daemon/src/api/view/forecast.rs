@@ -3,7 +3,7 @@
 use blixard_core::predict::forecast::{Change, Forecast, ForecastError};
 use blixard_core::schedule::{Capacity, violated_rule};
 use blixard_core::state::{Rollout, RolloutPhase, State};
-use blixard_core::types::{Failover, InstanceId, NodeId, VmName};
+use blixard_model::types::{Failover, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanStep, down_vms};
 
 use super::pending_reason;

@@ -1,8 +1,9 @@
 //! The problems that an instance's state alone does not show: a crash loop, and a liveness check that is paused.
 
-use blixard_core::state::{Health, Instance};
-use blixard_core::types::Exit;
-use blixard_core::unit::CrashLoop;
+use blixard_core::state::Instance;
+use blixard_model::health::Health;
+use blixard_model::types::Exit;
+use blixard_model::unit::CrashLoop;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;

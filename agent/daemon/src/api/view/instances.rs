@@ -5,10 +5,11 @@ use std::num::NonZeroU32;
 use std::ops::Bound;
 
 use blixard_cluster::server;
-use blixard_core::command::RunnerPresence;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm, may_run_elsewhere};
-use blixard_core::state::{CachedState, Health, Instance, Owner, Placement, State, StopReason, Vm};
-use blixard_core::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
+use blixard_core::state::{CachedState, Instance, Owner, Placement, State, StopReason, Vm};
+use blixard_model::command::RunnerPresence;
+use blixard_model::health::Health;
+use blixard_model::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
@@ -465,9 +466,9 @@ fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<P
 
 #[cfg(test)]
 pub mod tests {
-    use blixard_core::command::{Command, Entry, NewNode};
-    use blixard_core::manifest::VmSpec;
-    use blixard_core::types::{ClusterId, Hash, Hypervisor, Level, Term};
+    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::manifest::VmSpec;
+    use blixard_model::types::{ClusterId, Hash, Hypervisor, Level, Term};
 
     use super::*;
 
@@ -495,7 +496,7 @@ pub mod tests {
             address: "127.0.0.1:1".parse().unwrap(),
             key: Hash::of(b"key"),
             understands: Level(1),
-            role: blixard_core::types::NodeRole::Auto,
+            role: blixard_model::types::NodeRole::Auto,
         };
         let cluster = ClusterId::from_bytes([7; 16]);
         let found =

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::schedule::UnfitReason;
-use blixard_core::types::{NodeId, Timestamp};
+use blixard_model::types::{NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, LeaseState};

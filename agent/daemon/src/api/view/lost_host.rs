@@ -1,11 +1,11 @@
 //! The problem of an unreachable host: first what happens without an operator, and last what cannot be undone.
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::command::VolumeDirectory;
 use blixard_core::lease::failover_wait;
 use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{FailoverState, State};
-use blixard_core::types::{Availability, Failover, InstanceId, NodeId};
+use blixard_model::command::VolumeDirectory;
+use blixard_model::types::{Availability, Failover, InstanceId, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::amounts::count;

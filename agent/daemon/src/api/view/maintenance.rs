@@ -1,11 +1,11 @@
 //! What drains and rolling reboots are waiting for, and the problems of those that need an operator.
 
-use blixard_core::command::Downtime;
-use blixard_core::manifest::LiveMode;
 use blixard_core::schedule::maintenance::reboots::{self, RebootWait};
 use blixard_core::schedule::{Clock, DrainWait, Shortfall};
 use blixard_core::state::State;
-use blixard_core::types::{Availability, InstanceId, NodeId};
+use blixard_model::command::Downtime;
+use blixard_model::manifest::LiveMode;
+use blixard_model::types::{Availability, InstanceId, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ErrorText;

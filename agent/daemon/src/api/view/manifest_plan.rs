@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::predict::forecast::{Change, Forecast, ForecastError};
 use blixard_core::predict::plan::{PlannedAction, PlannedChange};
 use blixard_core::schedule::{Capacity, PlacementChange, UnfitReason, violated_rule};
 use blixard_core::state::{CachedState, Placement, State};
-use blixard_core::types::InstanceId;
+use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::types::InstanceId;
 
 use super::forecast::{MAX_PLAN_WORK, is_unneeded, side_effects, why_down, why_not_updated};
 use super::unknowns;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blixard_core::predict::plan;
 use blixard_core::predict::rollback::Rollback;
 use blixard_core::state::{MAX_LISTED_MANIFESTS, State, StoredManifest};
-use blixard_core::types::{Hash, NodeId, NodeName};
+use blixard_model::types::{Hash, NodeId, NodeName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

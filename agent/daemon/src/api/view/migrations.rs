@@ -1,11 +1,11 @@
 //! Live migrations: their progress, and whether an instance could migrate.
 
-use blixard_core::manifest::LiveMode;
-use blixard_core::migration::{BlockedReason, Outcome, Phase};
-use blixard_core::replication::CopyState;
 use blixard_core::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use blixard_core::state::State;
-use blixard_core::types::{Availability, InstanceId, NodeId, Timestamp};
+use blixard_model::manifest::LiveMode;
+use blixard_model::migration::{BlockedReason, Outcome, Phase};
+use blixard_model::replication::CopyState;
+use blixard_model::types::{Availability, InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, MigrationPhase};
@@ -44,7 +44,7 @@ pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut 
         None if awaits_turn => (MigrationPhase::Waiting, "waiting for another migration to end"),
         None => (MigrationPhase::Waiting, "about to begin"),
         Some(Phase::Checking | Phase::Preparing) => (MigrationPhase::Preparing, "starting its runner there"),
-        // The source reports no progress while it waits for its claim on the volumes, and while it syncs them.
+        // The source reports no progress while it waits for its lock on the volumes, and while it syncs them.
         Some(Phase::Copying) if progress.is_none() && state.standby(id).is_some() => (
             MigrationPhase::Copying,
             "its memory is copied once its volumes are synced and no job uses them; see `blixard volume jobs`",
@@ -123,7 +123,7 @@ pub(super) fn explained(state: &State, id: &InstanceId) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, InstancePhase, VmReport};
+    use blixard_model::command::{Command, Entry, InstancePhase, VmReport};
     use blixard_testkit::samples::{TERM, migration_samples};
 
     use super::*;

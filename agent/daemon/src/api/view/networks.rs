@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::network::PathFault;
 use blixard_core::state::State;
-use blixard_core::types::{HostSlot, Need, NodeId};
+use blixard_model::network::PathFault;
+use blixard_model::types::{HostSlot, Need, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

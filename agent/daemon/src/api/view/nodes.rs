@@ -2,7 +2,7 @@
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::state::{Absence, Node, State};
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{Label as _, MemberRole};
 

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::command::Command;
-use blixard_core::manifest::LiveMode;
 use blixard_core::predict::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
-use blixard_core::state::{Health, Node, State};
-use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
+use blixard_core::state::{Node, State};
+use blixard_model::command::Command;
+use blixard_model::health::Health;
+use blixard_model::manifest::LiveMode;
+use blixard_model::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep, down_vms, unknown_line};
 use tonic::Status;
 

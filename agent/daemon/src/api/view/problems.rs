@@ -3,8 +3,8 @@
 use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::schedule::awaited_copies;
 use blixard_core::state::{Divergence, Node, State};
-use blixard_core::types::NodeId;
 use blixard_host::shared_storage::identity;
+use blixard_model::types::NodeId;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

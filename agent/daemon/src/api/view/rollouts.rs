@@ -1,9 +1,9 @@
 //! Views of rollouts, and the problems of those that need an operator.
 
-use blixard_core::command::RunnerPresence;
 use blixard_core::schedule::{Capacity, Clock, RolloutWait, UnfitReason, rollout_wait};
 use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
-use blixard_core::types::{InstanceId, StorePath, VmName};
+use blixard_model::command::RunnerPresence;
+use blixard_model::types::{InstanceId, StorePath, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::RolloutPhase as ShownPhase;

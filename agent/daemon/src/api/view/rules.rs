@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::schedule::{Capacity, violated_rule};
 use blixard_core::state::{CachedState, State};
-use blixard_core::types::{InstanceId, VmName};
+use blixard_model::types::{InstanceId, VmName};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::state::{Cluster, Node, State};
-use blixard_core::types::{SecretId, SecretIds};
+use blixard_model::types::{SecretId, SecretIds};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 
@@ -75,8 +75,8 @@ fn preparation(
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, NewNode, NodeInfo};
-    use blixard_core::types::{
+    use blixard_model::command::{Command, Entry, NewNode, NodeInfo};
+    use blixard_model::types::{
         Address, ClusterId, Hash, Level, NodeId, NodeName, NodeRole, Resources, Term, Timestamp,
     };
 

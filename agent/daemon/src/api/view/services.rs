@@ -1,9 +1,9 @@
 //! The addresses and the ready replicas of services, and their problems.
 
-use blixard_core::manifest::PublishedPort;
-use blixard_core::service::Backends;
 use blixard_core::state::{Rollout, State};
-use blixard_core::types::VmName;
+use blixard_model::manifest::PublishedPort;
+use blixard_model::service::Backends;
+use blixard_model::types::VmName;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

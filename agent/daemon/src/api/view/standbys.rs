@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use blixard_cluster::server;
-use blixard_core::replication::{CopyState, Handover, Standby};
 use blixard_core::schedule::{Budget, Capacity, Shortfall, UnfitReason};
 use blixard_core::state::{Instance, State};
-use blixard_core::types::{InstanceId, NodeId, NodeName};
+use blixard_model::replication::{CopyState, Handover, Standby};
+use blixard_model::types::{InstanceId, NodeId, NodeName};
 use blixard_proto::api::{self as proto, RelayStatus};
 use blixard_proto::state::{StandbyPurpose, SyncState};
 use blixard_sys::ErrorText;

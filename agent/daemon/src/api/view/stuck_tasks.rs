@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use blixard_core::schedule::{Capacity, UnfitReason};
 use blixard_core::state::{LastRun, MAX_QUEUED_RUNS, State, Task, is_in_future};
-use blixard_core::types::{TaskId, TaskName, Timestamp};
-use blixard_core::untrusted::escape;
+use blixard_model::types::{TaskId, TaskName, Timestamp};
+use blixard_model::untrusted::escape;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 

@@ -3,7 +3,7 @@
 use blixard_core::membership::Voters;
 use blixard_core::schedule::{Clock, LossEstimate, LossEstimator, Outage};
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

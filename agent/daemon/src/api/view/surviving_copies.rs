@@ -1,9 +1,9 @@
 //! The steps that continue an instance from a copy of its volumes. Hints offer them before anything that abandons data.
 
-use blixard_core::refusal::{Refusal, RefusalReason};
-use blixard_core::replication::Fate;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_model::refusal::{Refusal, RefusalReason};
+use blixard_model::replication::Fate;
+use blixard_model::types::{InstanceId, NodeId};
 
 use super::standbys::accept_command;
 

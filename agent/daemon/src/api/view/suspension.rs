@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::fence::{SUSPENSION_SINCE, SuspensionPolicy};
 use blixard_core::lease::uses_shared_storage;
 use blixard_core::state::{Instance, State};
-use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_model::fence::{SUSPENSION_SINCE, SuspensionPolicy};
+use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, LeaseState, copy_date};

@@ -1,9 +1,9 @@
 //! The task view for `blixard task ls`.
 
-use blixard_core::command::{TaskPhase, TaskSpec};
 use blixard_core::schedule::Capacity;
 use blixard_core::state::{State, Task};
-use blixard_core::types::{Exit, Labels, Resources, TaskId, TaskName, Timestamp};
+use blixard_model::command::{TaskPhase, TaskSpec};
+use blixard_model::types::{Exit, Labels, Resources, TaskId, TaskName, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::state::TaskState;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::state::State;
-use blixard_core::types::InstanceId;
-use blixard_core::unit::VmUnit;
+use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::types::InstanceId;
+use blixard_model::unit::VmUnit;
 use blixard_proto::api as proto;
 
 /// How long a copy must stay ready, unless its VM's probation is shorter. Somebody is waiting for the result.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_core::state::{EventKind, NodeEvent, State};
-use blixard_core::types::NodeName;
+use blixard_model::types::NodeName;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 
@@ -41,9 +41,9 @@ pub fn problems(state: &State, mut listed: BTreeMap<NodeName, NodeName>) -> Vec<
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::Command;
     use blixard_core::state::MAX_EVENTS;
-    use blixard_core::types::{Availability, NodeId, NodeRole};
+    use blixard_model::command::Command;
+    use blixard_model::types::{Availability, NodeId, NodeRole};
     use blixard_testkit::fixture::{found, host, initial_state};
 
     use super::*;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::{RunnerPresence, RunnersDigest};
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, Need, NodeId};
+use blixard_model::command::{RunnerPresence, RunnersDigest};
+use blixard_model::types::{InstanceId, Need, NodeId};
 
 use crate::api::handlers::runners::MAX_TRACKED_INSTANCES;
 

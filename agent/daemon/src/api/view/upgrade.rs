@@ -1,11 +1,11 @@
 //! The cluster's next feature level, and the hosts that block it.
 
 use blixard_cluster::server::TICK;
-use blixard_core::format;
-use blixard_core::manifest::Manifest;
 use blixard_core::state::State;
-use blixard_core::types::Timestamp;
 use blixard_core::upgrade::PendingUpgrade;
+use blixard_model::format;
+use blixard_model::manifest::Manifest;
+use blixard_model::types::Timestamp;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 

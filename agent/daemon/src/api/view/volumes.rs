@@ -1,10 +1,10 @@
 //! The volume view for `blixard vm volumes`.
 
 use blixard_cluster::server;
-use blixard_core::command::{MAX_SAVED_BYTES, VolumeDirectory};
-use blixard_core::replication::Fate;
 use blixard_core::state::{Instance, State};
-use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_model::command::{MAX_SAVED_BYTES, VolumeDirectory};
+use blixard_model::replication::Fate;
+use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::VolumeState;
@@ -93,7 +93,7 @@ pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Probl
 
 /// Returns a notice for each instance whose volumes no declaration uses.
 pub fn kept(state: &State) -> impl Iterator<Item = Problem> {
-    state.unclaimed_volumes().map(move |(id, node)| {
+    state.undeclared_volumes().map(move |(id, node)| {
         let host = state.name_of(node);
         let vm = &id.vm;
         Problem::new(

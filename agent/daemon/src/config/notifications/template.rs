@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use blixard_core::limits::NOTIFICATION_TEMPLATE;
+use blixard_model::limits::NOTIFICATION_TEMPLATE;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::command::InstancePhase;
-use blixard_core::replication::Fate;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId, StorePath};
 use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::command::InstancePhase;
+use blixard_model::replication::Fate;
+use blixard_model::types::{InstanceId, NodeId, StorePath};
 
 /// A copy of the relevant cluster state, so that files are read without blocking the state.
 pub struct Context {

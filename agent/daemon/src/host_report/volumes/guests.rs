@@ -7,13 +7,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_core::limits;
-use blixard_core::types::{InstanceId, StorePath};
 use blixard_host::guest::agent_exec;
 use blixard_host::hypervisor::guest_agent::{GuestAgent, GuestInterface, unconfirmed_freeze};
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::limits;
+use blixard_model::types::{InstanceId, StorePath};
 use blixard_proto::api::{self as proto, Problem};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

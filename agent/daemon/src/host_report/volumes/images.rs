@@ -1,9 +1,9 @@
 //! The problems that the guest monitor has found with guests from disk images.
 
-use blixard_core::types::InstanceId;
 use blixard_host::guest_monitor::image::{self, ImageFault};
 use blixard_host::import::boot::Mismatch;
 use blixard_host::run_dir::RunDir;
+use blixard_model::types::InstanceId;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 

@@ -5,11 +5,12 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use blixard_cluster::server::Handle;
-use blixard_core::state::{Health, Placement};
-use blixard_core::types::{Generation, InstanceId};
-use blixard_core::unit::VmUnit;
+use blixard_core::state::Placement;
 use blixard_host::hypervisor::holds::{Hold, Holds};
 use blixard_host::run_dir::{self, RunDir, RunRecord};
+use blixard_model::health::Health;
+use blixard_model::types::{Generation, InstanceId};
+use blixard_model::unit::VmUnit;
 use blixard_proto::api as proto;
 
 /// A host confirms a change within this time. A later change of phase is the guest's own, such as a resume.

@@ -4,10 +4,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use blixard_core::types::InstanceId;
 use blixard_host::hypervisor::guest_agent::{GuestAgentError, Thaw};
 use blixard_host::hypervisor::holds::Holds;
 use blixard_host::run_dir::RunDir;
+use blixard_model::types::InstanceId;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::error_chain;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::firewall::Counter;
 use blixard_core::lease::margin::Margin;
-use blixard_core::manifest::Direction;
-use blixard_core::types::{NodeId, RaftId, Term, Timestamp};
+use blixard_model::firewall::Counter;
+use blixard_model::manifest::Direction;
+use blixard_model::types::{NodeId, RaftId, Term, Timestamp};
 use blixard_proto::api as proto;
 
 use crate::api::MemberStatus;
@@ -66,7 +66,7 @@ fn scrape() -> String {
         "alpha",
         Some(&proto::Suspension { instances: vec!["web-0".to_owned()], ..<_>::default() }),
     );
-    let mut network = blixard_host::net::exchange::Status::default();
+    let mut network = blixard_host::net::exchange::NetworkStatus::default();
     network.connections.insert("web".parse().unwrap(), 1);
     let counter = Counter { direction: Direction::Inbound, rule: "drop".to_owned(), id: String::new(), packets: 1 };
     network.firewalls.counters.insert("web".parse().unwrap(), vec![counter]);

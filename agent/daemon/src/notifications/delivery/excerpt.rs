@@ -3,7 +3,7 @@
 //! A receiver may escape a secret for JSON, HTML or a URL. Each of these leaves letters and digits unchanged, so every
 //! run of them is hidden by itself.
 
-use blixard_core::untrusted::escape;
+use blixard_model::untrusted::escape;
 use data_encoding::BASE64;
 
 const MAX_BYTES: usize = 300;

@@ -1,7 +1,6 @@
-use blixard_core::types::ExitCause;
+use blixard_model::types::ExitCause;
 use blixard_proto::api::{self as proto, Problem};
-use blixard_proto::problem::ProblemCode as Code;
-use blixard_proto::problem::Subject;
+use blixard_proto::problem::{ProblemCode as Code, Subject};
 
 use super::*;
 use crate::config::notifications::Target;
@@ -126,7 +125,7 @@ fn a_lost_host_with_fifty_vms_is_one_message_and_its_return_another() {
     assert_eq!(leader.titles(3600, &[LOST, NO_SPARE_SERVER, NO_SPARE_HOST]), "");
     leader.status.nodes[1].alive = true;
     let [resolved] = leader.messages(3600, &[]).try_into().unwrap();
-    assert_eq!((resolved.status, &resolved.incident), (Status::Resolved, &firing.id));
+    assert_eq!((resolved.status, &resolved.incident), (AlertStatus::Resolved, &firing.id));
     assert_ne!(resolved.id, firing.id);
 }
 
@@ -304,9 +303,9 @@ fn a_problem_that_continues_under_another_key_is_not_resolved() {
         let mut leader = Leader::new();
         let mut statuses =
             |problems: &[_]| leader.messages(700, problems).iter().map(|message| message.status).collect::<Vec<_>>();
-        assert_eq!(statuses(&[first]), [Status::Firing]);
-        assert_eq!(statuses(&[second]), [Status::Firing], "{first:?}");
-        assert_eq!(statuses(&[]), [Status::Resolved; 2]);
+        assert_eq!(statuses(&[first]), [AlertStatus::Firing]);
+        assert_eq!(statuses(&[second]), [AlertStatus::Firing], "{first:?}");
+        assert_eq!(statuses(&[]), [AlertStatus::Resolved; 2]);
     }
 }
 

@@ -19,8 +19,10 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use blixard_sys::{durable, ignore_missing};
+use incremental::{Base, Plan};
+use pieces::{PiecedImage, Reader};
 use rustix::fs::{SeekFrom, seek};
 
 use super::{Reuse, Store};
@@ -36,8 +38,6 @@ use crate::volumes::copy::{
 };
 use crate::volumes::progress::{Progress, Step};
 use crate::volumes::{VolumeDir, random_hex};
-use incremental::{Base, Plan};
-use pieces::{PiecedImage, Reader};
 
 const METADATA_FILE: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 use serde::Deserialize;
 
 pub mod client;

@@ -1,6 +1,6 @@
 //! Tests of a fence that freezes its units. The test plays the kernel.
 
-use blixard_core::fence::SuspendedInstances;
+use blixard_model::fence::SuspendedInstances;
 
 use super::*;
 

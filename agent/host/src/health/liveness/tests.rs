@@ -1,4 +1,4 @@
-use blixard_core::types::CheckTiming;
+use blixard_model::types::CheckTiming;
 
 use super::*;
 use crate::hypervisor::guest_agent::tests::FakeGuest;
@@ -7,14 +7,14 @@ fn at(second: u64) -> BootTime {
     BootTime(0).after(Duration::from_secs(second))
 }
 
-fn passed(second: u64) -> Status {
-    Status { has_passed: true, passed_at: at(second), ..Status::default() }
+fn passed(second: u64) -> RunStatus {
+    RunStatus { has_passed: true, passed_at: at(second), ..RunStatus::default() }
 }
 
 /// Returns a guest whose checks, one each second, have failed from `since` to `last`.
-fn failing(since: u64, last: u64) -> Status {
+fn failing(since: u64, last: u64) -> RunStatus {
     let failures = (since..=last).fold(Failures::default(), |failures, second| failures.after_failure(at(second)));
-    Status { failures, error: Some("refused".to_owned()), ..passed(since - 1) }
+    RunStatus { failures, error: Some("refused".to_owned()), ..passed(since - 1) }
 }
 
 fn checks() -> LivenessChecks {
@@ -22,14 +22,14 @@ fn checks() -> LivenessChecks {
 }
 
 /// Sets the statuses of `web-0`, `web-1` and so on, and returns the verdicts at `second`.
-fn verdicts(liveness: &mut LivenessChecks, second: u64, statuses: &[Status]) -> String {
+fn verdicts(liveness: &mut LivenessChecks, second: u64, statuses: &[RunStatus]) -> String {
     for (number, status) in statuses.iter().enumerate() {
         let id: InstanceId = format!("web-{number}").parse().unwrap();
         let target = CheckTarget { check: "exec:true".parse().unwrap(), timing: CheckTiming::default(), run: 0 };
         let task = tokio::spawn(std::future::pending::<()>()).abort_handle();
         let probe = Probe { target, status: watch::channel(status.clone()).1, task };
         let killed_at = liveness.guests.get(&id).and_then(|guest| guest.killed_at);
-        liveness.guests.insert(id, Guest { probe, killed_at });
+        liveness.guests.insert(id, CheckedGuest { probe, killed_at });
     }
     let Verdicts { dead, suppressed } = liveness.verdicts_at(at(second));
     let suppressed = suppressed.iter().map(|(id, (why, _))| format!("{id} {why:?}"));
@@ -39,7 +39,7 @@ fn verdicts(liveness: &mut LivenessChecks, second: u64, statuses: &[Status]) -> 
 #[tokio::test]
 async fn an_overdue_guest_is_dead_or_its_restart_is_reported_as_suppressed() {
     let overdue = || failing(100, 130);
-    let never_passed = |status| Status { has_passed: false, ..status };
+    let never_passed = |status| RunStatus { has_passed: false, ..status };
     for (guests, expected) in [
         (vec![overdue()], "web-0 dead"),
         (vec![overdue(), passed(128), failing(101, 130)], "web-0 dead"),
@@ -48,8 +48,8 @@ async fn an_overdue_guest_is_dead_or_its_restart_is_reported_as_suppressed() {
         (vec![overdue(), passed(99)], "web-0 NetworkFault"),
         (vec![overdue(), never_passed(overdue())], "web-0 dead, web-1 NeverPassed"),
         (vec![never_passed(failing(101, 130))], ""),
-        (vec![Status { obstacle: Some(Suppressed::CannotCheck), ..overdue() }], "web-0 CannotCheck"),
-        (vec![Status { error: None, ..overdue() }], ""),
+        (vec![RunStatus { obstacle: Some(Suppressed::CannotCheck), ..overdue() }], "web-0 CannotCheck"),
+        (vec![RunStatus { error: None, ..overdue() }], ""),
     ] {
         assert_eq!(verdicts(&mut checks(), 131, &guests), expected);
     }
@@ -107,6 +107,6 @@ async fn a_guest_that_forbids_commands_is_not_restarted() {
     let (sender, mut status) = watch::channel(passed(1));
     tokio::spawn(watch_liveness(target, move || access.clone(), sender, Arc::default(), watch::Sender::new(0)));
     status.changed().await.unwrap();
-    let overdue = Status { failures: failing(100, 130).failures, ..status.borrow().clone() };
+    let overdue = RunStatus { failures: failing(100, 130).failures, ..status.borrow().clone() };
     assert_eq!(verdicts(&mut checks(), 131, &[overdue]), "web-0 Forbidden");
 }

@@ -1,6 +1,6 @@
 //! The Nix declaration with which an adopted VM keeps its identity and its data.
 
-use blixard_core::types::{NodeName, VmName};
+use blixard_model::types::{NodeName, VmName};
 
 use super::source::{PathChange, Share, Source};
 use crate::runner::survey::GuestMachineId;

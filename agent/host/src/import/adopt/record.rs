@@ -7,8 +7,8 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
-use blixard_core::limits;
-use blixard_core::types::VmName;
+use blixard_model::limits;
+use blixard_model::types::VmName;
 use blixard_sys::{durable, input};
 
 use super::AdoptError;

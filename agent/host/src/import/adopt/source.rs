@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use blixard_core::types::{MAX_VM_NAME, VmName};
+use blixard_model::types::{MAX_VM_NAME, VmName};
 
 use super::AdoptError;
 use crate::runner::Runner;

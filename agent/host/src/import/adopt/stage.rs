@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::InstanceId;
+use blixard_model::types::InstanceId;
 
 use super::AdoptError;
 use super::source::Source;
@@ -13,24 +13,24 @@ use crate::import::workspace::Workspace;
 use crate::import::{SourceError, directory};
 use crate::shell::word;
 use crate::volumes::VolumeDir;
-use crate::volumes::claim::Claim;
 use crate::volumes::copy::FileDisk;
+use crate::volumes::lock::VolumeLock;
 use crate::volumes::note::Note;
 use crate::volumes::progress::Progress;
 use crate::volumes::staging::Staged;
 
-/// An adoption that has claimed its instance. Dropping it removes whatever it has staged.
+/// An adoption that has locked its instance. Dropping it removes whatever it has staged.
 #[derive(Debug)]
 pub struct Adoption {
     volumes: VolumeDir,
     instance: InstanceId,
     staged: Staged,
     /// Declared last, so that it outlives the removal of the staging directory.
-    _claim: Claim,
+    _lock: VolumeLock,
 }
 
 impl Adoption {
-    /// Claims the instance and checks that there is room for `source`. The VM may still be running.
+    /// Locks the instance and checks that there is room for `source`. The VM may still be running.
     ///
     /// # Errors
     /// `Volumes`, `Copy`.
@@ -41,7 +41,7 @@ impl Adoption {
         source: &Source,
         progress: &Progress,
     ) -> Result<Self, AdoptError> {
-        let claim = volumes.claim(instance).map_err(AdoptError::Volumes)?;
+        let lock = volumes.lock_instance(instance).map_err(AdoptError::Volumes)?;
         // This also frees the space of an adoption that was killed.
         let staged = Staged::create(volumes, instance, owner).map_err(AdoptError::Volumes)?;
         let workspace = Workspace { directory: &volumes.work_area(instance), progress };
@@ -55,7 +55,7 @@ impl Adoption {
         let disks: Vec<_> = disks.map(|(file, image)| FileDisk { file, from: 0, bytes: image.bytes }).collect();
         let room = workspace.ensure_room_for(&disks, share_bytes);
         workspace.unless_cancelled(room).map_err(failed(&source.directory))?;
-        Ok(Self { volumes: volumes.clone(), instance: instance.clone(), staged, _claim: claim })
+        Ok(Self { volumes: volumes.clone(), instance: instance.clone(), staged, _lock: lock })
     }
 
     /// Copies and verifies the images and the converted shares of the stopped VM, and records the shares' sizes in

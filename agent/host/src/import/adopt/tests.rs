@@ -265,7 +265,7 @@ fn a_cancelled_adoption_leaves_nothing_and_a_rerun_converts_the_share() {
     drop(adoption);
     assert_eq!(fs::read_dir(volumes.root()).unwrap().count(), 1, "only the notes remain");
 
-    // Another test's child process may briefly inherit the claim's descriptor, so this uses another instance.
+    // Another test's child process may briefly inherit the lock's descriptor, so this uses another instance.
     let progress = Progress::default();
     let instance = "mail-1".parse().unwrap();
     let adoption = Adoption::begin(&volumes, &instance, &owner, &source, &progress).unwrap();

@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use blixard_core::migration::{Blocker, Mobility};
+use blixard_model::migration::{Blocker, Mobility};
 
 use super::{Script, fragments, last_line_at, words};
 use crate::runner::{GUEST_AGENT_SOCKET, Runner, SCRATCH};

@@ -1,6 +1,6 @@
 use std::path::PathBuf;
 
-use blixard_core::types::Timestamp;
+use blixard_model::types::Timestamp;
 use tempfile::TempDir;
 
 use super::*;

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::SavedFiles;
 use blixard_host::backup::error::OperationError;
 use blixard_host::files::space::{Space, ensure_free};
 use blixard_host::guest::saved_files;
@@ -10,11 +9,12 @@ use blixard_host::inventory;
 use blixard_host::trial::view::View;
 use blixard_host::trial::{Failure, Report, Trial, TrialDir};
 use blixard_host::volumes::progress::Step;
+use blixard_model::command::SavedFiles;
 use blixard_proto::api::TrialStatus;
 use blixard_proto::state::Readiness;
 use blixard_sys::duration::age;
 
-use super::Candidate;
+use super::BootSpec;
 use super::verdict::{Boot, boot_result};
 use crate::error::{CopyError, JobError};
 use crate::job::{Job, POLL_INTERVAL};
@@ -44,22 +44,22 @@ impl Job {
     }
 
     /// Checks the memory that is really available, and the disk. The agent has checked what the instances have reserved.
-    pub(super) fn ensure_room(&self, candidate: &Candidate) -> Result<(), JobError> {
+    pub(super) fn ensure_room(&self, boot_spec: &BootSpec) -> Result<(), JobError> {
         let root = self.volumes.root();
         self.volumes.create().map_err(|source| OperationError::Write { path: root.to_owned(), source })?;
         ensure_free(root, 2 * self.disk_reserve()?.bytes).map_err(OperationError::from)?;
         match inventory::usage(root).map(|usage| usage.free_memory_bytes >> 20) {
-            Ok(available_mib) if available_mib < candidate.memory_mib => {
-                Err(CopyError::NoMemory { needed_mib: candidate.memory_mib, available_mib }.into())
+            Ok(available_mib) if available_mib < boot_spec.memory_mib => {
+                Err(CopyError::NoMemory { needed_mib: boot_spec.memory_mib, available_mib }.into())
             }
             _ => Ok(()),
         }
     }
 
     /// Boots a copy, and returns whether it has become ready and stayed so. The copy is then deleted.
-    pub(super) fn test(&self, candidate: &Candidate, view: &View) -> Boot {
+    pub(super) fn test(&self, boot_spec: &BootSpec, view: &View) -> Boot {
         let directory = self.trial_dir();
-        let trial = self.start_copy(&directory, candidate, view)?;
+        let trial = self.start_copy(&directory, boot_spec, view)?;
         loop {
             if let Some(boot) = self.next_report(&trial, view)?.and_then(boot_result) {
                 return boot;
@@ -68,9 +68,9 @@ impl Job {
     }
 
     /// Boots a copy, and returns why it has ended.
-    pub(super) fn keep_running(&self, candidate: &Candidate, view: &View, timeout: Duration) -> JobError {
+    pub(super) fn keep_running(&self, boot_spec: &BootSpec, view: &View, timeout: Duration) -> JobError {
         let directory = self.trial_dir();
-        let trial = match self.start_copy(&directory, candidate, view) {
+        let trial = match self.start_copy(&directory, boot_spec, view) {
             Ok(trial) => trial,
             Err(error) => return error,
         };
@@ -88,7 +88,7 @@ impl Job {
     fn start_copy<'a>(
         &self,
         directory: &'a TrialDir,
-        candidate: &Candidate,
+        boot_spec: &BootSpec,
         view: &View,
     ) -> Result<Trial<'a>, JobError> {
         self.progress.check().map_err(OperationError::from)?;
@@ -97,11 +97,11 @@ impl Job {
             *status = TrialStatus { readiness: Readiness::Starting.to_string(), ..<_>::default() }
         })?;
         let saved_files = self.saved_files();
-        if saved_files.is_none() && candidate.runner().saves_files() {
+        if saved_files.is_none() && boot_spec.runner().saves_files() {
             self.warn("the copy has no saved files, because this host has none of the original".to_owned());
         }
         let account = self.config.vm_account();
-        Ok(Trial::start(directory, &candidate.system, view, &account, saved_files).map_err(CopyError::from)?)
+        Ok(Trial::start(directory, &boot_spec.system, view, &account, saved_files).map_err(CopyError::from)?)
     }
 
     /// Returns the original's latest saved files, or else those that it has started with.

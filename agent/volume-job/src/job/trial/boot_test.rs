@@ -1,21 +1,21 @@
 //! Tests a backup by booting it with the system that a restore would start, and remembers the result with the volumes.
 
-use blixard_core::types::Timestamp;
 use blixard_host::backup::catalog::Backup;
 use blixard_host::trial::Failure;
 use blixard_host::volumes::backup_history::{BootTest, TargetKind};
+use blixard_model::types::Timestamp;
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
 use blixard_sys::wall_clock;
 
 use super::verdict::{self, Verdict};
-use super::{Candidate, ensure_not_renamed};
+use super::{BootSpec, ensure_not_renamed};
 use crate::error::{CopyError, JobError};
 use crate::job::backups::Target;
 use crate::job::{Job, Outcome};
 
 impl Job {
-    pub(super) fn test_backup(&self, spec: &proto::TrialSpec, current: &Candidate) -> Result<Outcome, JobError> {
+    pub(super) fn test_backup(&self, spec: &proto::TrialSpec, current: &BootSpec) -> Result<Outcome, JobError> {
         let target = self.target()?;
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;

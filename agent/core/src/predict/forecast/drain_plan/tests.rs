@@ -1,9 +1,9 @@
+use blixard_model::command::InstancePhase;
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::CopyReport;
 use serde_json::json;
 
 use super::*;
-use crate::command::InstancePhase;
-use crate::manifest::VmSpec;
-use crate::replication::CopyReport;
 use crate::state::tests::{DB, Fixture, db, id, ruled, vm};
 
 fn large<'a>(name: &'a str, priority: &str, host: &str) -> (&'a str, VmSpec) {

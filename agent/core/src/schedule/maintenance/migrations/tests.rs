@@ -2,17 +2,17 @@
 
 use std::num::NonZeroU16;
 
+use blixard_model::command::{InstancePhase, NodeInfo, Reply};
+use blixard_model::manifest::{MigrationPolicy, VmSpec};
+use blixard_model::migration::{Blocker, HostCpu, Report};
+use blixard_model::replication::CopyReport;
+use blixard_model::types::{Availability, Level, NodeName, Timestamp};
+
 use super::*;
-use crate::command::InstancePhase;
-use crate::command::{NodeInfo, Reply};
-use crate::manifest::{MigrationPolicy, VmSpec};
-use crate::migration::{Blocker, HostCpu, Report};
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
-use crate::replication::CopyReport;
 use crate::schedule::maintenance::reboots;
 use crate::schedule::{DrainWaits, schedule};
 use crate::state::tests::{DB, Fixture, TERM, db, id, register, relay_host, vm};
-use crate::types::{Availability, Level, NodeName, Timestamp};
 
 fn mobile(nodes: u64) -> Fixture {
     Fixture::with_mobile_db(nodes, &vm("db", 1))

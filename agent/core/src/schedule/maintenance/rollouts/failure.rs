@@ -1,11 +1,13 @@
 //! Detects that a release has failed on one of the replicas that were updated to it.
 
+use blixard_model::command::InstancePhase;
+use blixard_model::health::Health;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{InstanceId, Timestamp};
+
 use super::{PLACEMENT_TIMEOUT_MS, Rollouts};
-use crate::command::InstancePhase;
-use crate::manifest::VmSpec;
 use crate::schedule::{Capacity, PlacementChange};
-use crate::state::{Health, Instance, Placement, ReplicaPhase, RolloutPhase, UpdateStart};
-use crate::types::{InstanceId, Timestamp};
+use crate::state::{Instance, Placement, ReplicaPhase, RolloutPhase, UpdateStart};
 
 /// An instance that exits this many times after its update fails the rollout.
 const MAX_EXITS: u32 = 3;

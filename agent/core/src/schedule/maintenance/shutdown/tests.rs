@@ -1,12 +1,12 @@
+use blixard_model::command::{InstancePhase, Reply};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Hash, Priority};
 use serde_json::json;
 
 use super::*;
-use crate::command::{InstancePhase, Reply};
-use crate::manifest::VmSpec;
 use crate::schedule::ClockMonitor;
 use crate::state::InitialNode;
 use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, ruled, vm};
-use crate::types::{Hash, Priority};
 
 /// Returns a cluster whose shutdown has just begun, with a timeout of 1000 s.
 fn shutting_down() -> Fixture {

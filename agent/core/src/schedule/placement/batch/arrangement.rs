@@ -3,7 +3,7 @@
 //!
 //! The search backtracks, and always continues with the item that has the fewest hosts left.
 
-use crate::types::Resources;
+use blixard_model::types::Resources;
 
 /// Maximum number of items, and of hosts.
 pub(crate) const MAX_SIZE: usize = 64;

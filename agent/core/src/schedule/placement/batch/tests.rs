@@ -1,12 +1,12 @@
+use blixard_model::command::{Command, NodeInfo};
+use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::types::{Availability, NodeRole, Resources};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::run_seeds;
 use serde_json::json;
 
-use crate::command::{Command, NodeInfo};
-use crate::manifest::{Manifest, VmSpec};
 use crate::predict::forecast::Forecast;
 use crate::state::tests::{Fixture, node_info, register, ruled, vm};
-use crate::types::{Availability, NodeRole, Resources};
 
 const CLUSTERS: u64 = 4_000;
 
@@ -191,8 +191,8 @@ fn what_ran_before_a_power_cut_runs_after_it_in_whichever_order_the_hosts_return
             let instance = format!("{name}-0").parse().unwrap();
             fixture.decide(Command::Place {
                 instance,
-                node: crate::types::NodeId(*node),
-                generation: crate::types::Generation(1),
+                node: blixard_model::types::NodeId(*node),
+                generation: blixard_model::types::Generation(1),
             });
         }
         let mut down: Vec<u64> = (1..=5).collect();

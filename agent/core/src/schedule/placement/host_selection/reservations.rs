@@ -1,8 +1,9 @@
 //! The capacity that a search sets aside, and trials whose effects are undone.
 
+use blixard_model::types::{InstanceId, NodeId, Resources};
+
 use super::{InfeasibleCache, Search};
 use crate::schedule::placement::capacity::Room;
-use crate::types::{InstanceId, NodeId, Resources};
 
 /// Maximum number of unplaced instances whose capacity a move leaves free. More would take most of each slice.
 const MAX_RESERVED_UNPLACED: usize = 100;
@@ -71,11 +72,11 @@ impl Search<'_> {
         }
     }
 
-    /// Runs `trial`, and then undoes its selections and reservations.
-    pub fn try_out<T>(&mut self, trial: impl FnOnce(&mut Self) -> T) -> T {
+    /// Runs `experiment`, and then undoes its selections and reservations.
+    pub fn try_out<T>(&mut self, experiment: impl FnOnce(&mut Self) -> T) -> T {
         let saved = (self.tentative.clone(), self.infeasible.clone());
         let outer = self.undo.replace(Vec::new());
-        let result = trial(self);
+        let result = experiment(self);
         for (slot, room, was_candidate) in std::mem::replace(&mut self.undo, outer).into_iter().flatten().rev() {
             self.candidates.remove(slot, &self.capacity.rooms[slot]);
             self.set_room(slot, room, was_candidate);

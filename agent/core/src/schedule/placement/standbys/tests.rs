@@ -1,16 +1,17 @@
 //! Examples of the scheduler's decisions about standbys. The fixture also reloads the state after each entry.
 
-use crate::command::{Command, InstancePhase, NodeInfo, Reply, VolumeDirectory};
-use crate::manifest::VmSpec;
+use blixard_model::command::{Command, InstancePhase, NodeInfo, Reply, VolumeDirectory};
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::{CopyReport, CopyState};
+use blixard_model::types::{Availability, Failover, NodeId, Resources};
+use blixard_model::unit::Observed;
+
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes, Forecast};
 use crate::predict::plan::{PlannedAction, plan};
 use crate::reconcile::should_reboot;
-use crate::replication::{CopyReport, CopyState};
 use crate::schedule::maintenance::reboots;
 use crate::schedule::{DrainWait, DrainWaits};
 use crate::state::tests::{Fixture, NEXT_BOOT, db, id, manifest, node_info, register, vm};
-use crate::types::{Availability, Failover, NodeId, Resources};
-use crate::unit::Observed;
 
 /// Returns three servers of which only two have capacity, with `db-0` on the first and its copy on the second.
 fn two_data_hosts() -> Fixture {
@@ -304,7 +305,7 @@ fn an_instance_that_restarts_during_its_move_does_not_wait_for_the_copy() {
     let mut fixture = Fixture::with_db(2, &db(1));
     fixture.propose(Command::MoveVolumes { instance: id("db-0"), to: NodeId(2), force: false, bandwidth_mib: None });
     fixture.propose(Command::Restart { instance: id("db-0"), force: false });
-    fixture.report("db-0", crate::command::InstancePhase::Stopped);
+    fixture.report("db-0", blixard_model::command::InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(fixture.node_of("db-0"), Some(1));
     assert!(fixture.standby().handover.is_some(), "the move continues");

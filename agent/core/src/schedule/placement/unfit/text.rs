@@ -2,10 +2,11 @@
 
 use std::fmt;
 
+use blixard_model::types::{InstanceId, Need};
+
 use super::UnfitReason;
 use crate::schedule::placement::neighbours::Tenancy;
 use crate::state::StartBlocker;
-use crate::types::{InstanceId, Need};
 
 impl fmt::Display for UnfitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

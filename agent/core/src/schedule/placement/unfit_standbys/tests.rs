@@ -1,10 +1,11 @@
+use blixard_model::command::NodeInfo;
+use blixard_model::manifest::VmSpec;
+use blixard_model::replication::{CopyReport, CopyState};
+
 use super::*;
-use crate::command::NodeInfo;
 use crate::driver::Membership;
-use crate::manifest::VmSpec;
 use crate::membership::removable_nodes;
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
-use crate::replication::{CopyReport, CopyState};
 use crate::schedule::policy::loss::LossEstimator;
 use crate::schedule::{DrainWait, DrainWaits, Pass};
 use crate::state::tests::{DB, Fixture, db, id, node_info, register};

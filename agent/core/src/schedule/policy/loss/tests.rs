@@ -1,10 +1,10 @@
+use blixard_model::manifest::{UpdatePolicy, VmSpec};
+use blixard_model::replication::CopyReport;
+use blixard_model::types::{Availability, Priority};
 use serde_json::json;
 
 use super::*;
-use crate::manifest::{UpdatePolicy, VmSpec};
-use crate::replication::CopyReport;
 use crate::state::tests::{Fixture, db, id, node_info, register, ruled, vm};
-use crate::types::{Availability, Priority};
 
 fn outages(fixture: &Fixture, node: u64) -> Vec<String> {
     let loss = LossEstimator::new(&fixture.state, fixture.now().into()).estimate(NodeId(node));

@@ -1,10 +1,11 @@
 //! New clusters whose hosts join one after another.
 
-use crate::command::{Command, InstancePhase, NodeInfo, Reply};
-use crate::manifest::VmSpec;
+use blixard_model::command::{Command, InstancePhase, NodeInfo, Reply};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{NodeId, NodeRole, Timestamp};
+
 use crate::schedule::{Pass, depends_on_time};
 use crate::state::tests::{Fixture, id, new_node, node_info, register, vm};
-use crate::types::{NodeId, NodeRole, Timestamp};
 
 /// A cluster with the VM `web`, and one leader's scheduler.
 struct Cluster {

@@ -1,11 +1,13 @@
+use blixard_model::command::{Command, InstancePhase, TaskSpec, VolumeDirectory};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Generation, Resources, TaskId};
+use blixard_model::unit::Volumes;
+
 use super::*;
-use crate::command::{Command, InstancePhase, TaskSpec, VolumeDirectory};
-use crate::manifest::VmSpec;
 use crate::predict::forecast::DrainedVolumes;
 use crate::schedule::{DrainWait, DrainWaits};
+use crate::state::InitialNode;
 use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, vm};
-use crate::state::{InitialNode, Volumes};
-use crate::types::{Generation, Resources, TaskId};
 
 fn set(fixture: &mut Fixture, node: u64, availability: Availability) -> Reply {
     fixture.propose(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false })

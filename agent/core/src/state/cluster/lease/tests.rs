@@ -1,8 +1,9 @@
+use blixard_model::command::{Command, InstancePhase, NodeInfo, TaskPhase, TaskReport, TaskSpec};
+use blixard_model::types::{Availability, Exit, NodeRole, Priority, RaftId, Resources, RestartPolicy, TaskId};
+
 use super::*;
-use crate::command::{Command, InstancePhase, NodeInfo, TaskPhase, TaskReport, TaskSpec};
 use crate::state::InitialNode;
 use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, node_info, register, vm};
-use crate::types::{Availability, Exit, NodeRole, Priority, RaftId, Resources, RestartPolicy, TaskId};
 
 fn manual(name: &str) -> VmSpec {
     VmSpec { failover: Failover::Manual, ..vm(name, 1) }
@@ -122,7 +123,8 @@ fn a_rebooted_host_loses_its_lease_but_keeps_its_placements() {
     let nodes = ["a-0", "b-0", "d-0", "d-1"].map(|id| fixture.node_of(id));
     assert_eq!(nodes, [Some(1), Some(2), Some(3), Some(3)]);
     assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "nothing of it changes now");
-    let place = Command::Place { instance: id("a-0"), node: NodeId(1), generation: crate::types::Generation(2) };
+    let place =
+        Command::Place { instance: id("a-0"), node: NodeId(1), generation: blixard_model::types::Generation(2) };
     assert_refused(&fixture.decide(place), &["node1", "not armed"]);
     let go = Command::Move { instance: id("c-0"), to: NodeId(1), abandon_volumes: false, force: false };
     assert_refused(&fixture.propose(go.clone()), &["node1 has no lease", "c-0", "blixard status"]);
@@ -143,7 +145,8 @@ fn automatic_instances_are_placed_only_on_armed_nodes() {
     fixture.declare(&[("a", vm("a", 1)), ("b", manual("b"))]);
     fixture.settle();
     assert_eq!((fixture.node_of("a-0"), fixture.node_of("b-0").is_some()), (None, true));
-    let place = Command::Place { instance: id("a-0"), node: NodeId(1), generation: crate::types::Generation(1) };
+    let place =
+        Command::Place { instance: id("a-0"), node: NodeId(1), generation: blixard_model::types::Generation(1) };
     assert_refused(&fixture.decide(place), &["node1", "not armed"]);
     fixture.arm(2);
     fixture.settle();

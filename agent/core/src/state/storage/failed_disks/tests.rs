@@ -1,9 +1,10 @@
-use crate::command::Reply;
-use crate::manifest::VmSpec;
-use crate::migration::{Phase, Report};
-use crate::replication::{CopyReport, CopyState};
+use blixard_model::command::Reply;
+use blixard_model::manifest::VmSpec;
+use blixard_model::migration::{Phase, Report};
+use blixard_model::replication::{CopyReport, CopyState};
+use blixard_model::types::{Availability, Failover, NodeId};
+
 use crate::state::tests::{Fixture, db, id};
-use crate::types::{Availability, Failover, NodeId};
 
 /// Proposes what `node`, as a worker, asks for after its disk has failed. Returns whether it asks for anything.
 fn fail_disk(fixture: &mut Fixture, node: u64) -> bool {

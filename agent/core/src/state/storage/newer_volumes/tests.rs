@@ -1,9 +1,10 @@
+use blixard_model::command::{InstancePhase, Reply};
+use blixard_model::types::ClusterEpoch;
+
 use super::*;
-use crate::command::{InstancePhase, Reply};
 use crate::reconcile::should_report_return;
 use crate::state::InitialNode;
 use crate::state::tests::{BOOT, Fixture, db, id, new_node};
-use crate::types::ClusterEpoch;
 
 fn directory(since: u64) -> VolumeDirectory {
     VolumeDirectory { name: "db-0".to_owned(), since: Generation(since), ..VolumeDirectory::default() }
@@ -104,7 +105,7 @@ fn a_lost_primary_can_be_confirmed_dead_so_that_its_standby_s_copy_can_be_accept
     fixture.begin_epoch(InitialNode::Survivor(NodeId(3))).unwrap();
     rejoin(&mut fixture, 2, &[]);
     let complete_at = Timestamp(5);
-    fixture.report_copy(2, crate::replication::CopyReport::Holds(Some(complete_at)));
+    fixture.report_copy(2, blixard_model::replication::CopyReport::Holds(Some(complete_at)));
     let confirm = Command::ConfirmDead { node: NodeId(1), abandon_volumes: false };
     assert_eq!(fixture.state.level_for(&confirm), SINCE);
     assert_eq!(fixture.propose(confirm), Reply::Done);

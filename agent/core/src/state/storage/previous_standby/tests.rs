@@ -1,9 +1,10 @@
 //! Examples of a standby's replacement. `tests/replication` checks their combinations.
 
+use blixard_model::replication::{CopyReport, CopyState, Order};
+use blixard_model::types::{NodeId, Resources};
+
 use crate::reconcile::replication_orders;
-use crate::replication::{CopyReport, CopyState, Order};
 use crate::state::tests::{Fixture, id};
-use crate::types::{NodeId, Resources};
 
 /// Returns a cluster in which `db-0` runs on node 1, and node 3 is replacing its standby, node 2.
 fn replacing() -> Fixture {
@@ -56,7 +57,7 @@ fn a_move_to_yet_another_host_keeps_the_previous_standby() {
 fn the_previous_standby_takes_over_from_a_lost_primary() {
     let mut fixture = replacing();
     fixture.set_alive(1, false);
-    fixture.propose(crate::command::Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
+    fixture.propose(blixard_model::command::Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
     fixture.settle();
     assert_eq!(standbys(&fixture), (2, None));
     fixture.report_copy(2, CopyReport::Sealed);

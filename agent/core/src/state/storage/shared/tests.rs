@@ -1,6 +1,7 @@
+use blixard_model::command::NodeInfo;
+use blixard_model::manifest::VmSpec;
+
 use super::*;
-use crate::command::NodeInfo;
-use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, node_info, register, vm};
 
 fn mount(fixture: &mut Fixture, node: u64, storage: Option<&str>) {

@@ -1,14 +1,15 @@
 //! Examples of the cluster's rules for copies. `tests/replication` checks their combinations.
 
+use blixard_model::command::{Command, InstancePhase, NodeInfo};
+use blixard_model::manifest::{Manifest, Violation, VolumePolicy};
+use blixard_model::refusal::InstanceList;
+use blixard_model::replication::Order;
+use blixard_model::types::Hypervisor;
+
 use super::*;
-use crate::command::{Command, InstancePhase, NodeInfo};
-use crate::manifest::{Manifest, Violation, VolumePolicy};
 use crate::reconcile::replication_orders;
-use crate::refusal::InstanceList;
-use crate::replication::Order;
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, address, assert_refused, db, id, node_info, register, vm};
-use crate::types::Hypervisor;
 
 const DATE: Timestamp = Timestamp(5);
 

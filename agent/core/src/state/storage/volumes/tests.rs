@@ -1,9 +1,10 @@
+use blixard_model::command::{Command, InstancePhase};
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::{Exit, Timestamp};
+
 use super::*;
-use crate::command::{Command, InstancePhase};
-use crate::manifest::VmSpec;
 use crate::reconcile::report_volumes;
 use crate::state::tests::{Fixture, assert_refused, id, vm};
-use crate::types::{Exit, Timestamp};
 
 fn with_volume() -> VmSpec {
     VmSpec { disk_mib: 10, ..vm("db", 1) }
@@ -47,7 +48,7 @@ fn fill(fixture: &mut Fixture, node: u64) {
     let abandon_volumes = false;
     fixture.propose(Command::SetAvailability {
         node,
-        availability: crate::types::Availability::Cordoned,
+        availability: blixard_model::types::Availability::Cordoned,
         abandon_volumes,
     });
 }
@@ -64,7 +65,7 @@ fn a_redeclared_vm_is_placed_with_its_volumes_or_waits() {
     assert_eq!((fixture.node_of("db-0"), fixture.state.volumes_on(&id("db-0"))), (None, Some(NodeId(home))));
     fixture.propose(Command::SetAvailability {
         node: NodeId(home),
-        availability: crate::types::Availability::Active,
+        availability: blixard_model::types::Availability::Active,
         abandon_volumes: false,
     });
     fixture.run();
@@ -153,13 +154,13 @@ fn deleted_volumes_are_forgotten_and_retained_volumes_block_node_removal() {
 
 #[test]
 fn a_finished_instance_stays_finished_when_its_node_is_drained() {
-    let spec = |name: &str| VmSpec { restart: crate::types::RestartPolicy::OnFailure, ..vm(name, 1) };
+    let spec = |name: &str| VmSpec { restart: blixard_model::types::RestartPolicy::OnFailure, ..vm(name, 1) };
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("web", spec("web"))]);
     fixture.run();
     fixture.report("web-0", InstancePhase::Ended(Exit::Exited(0)));
     let node = fixture.node_of("web-0").unwrap();
-    let availability = crate::types::Availability::Draining;
+    let availability = blixard_model::types::Availability::Draining;
     fixture.propose(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false });
     fixture.settle();
     fixture.report("web-0", InstancePhase::Stopped);
@@ -202,16 +203,16 @@ fn backups_are_reported_only_at_a_feature_level_that_supports_them() {
 }
 
 #[test]
-fn volumes_are_unclaimed_until_they_are_declared_again_or_deleted() {
+fn volumes_are_undeclared_until_they_are_declared_again_or_deleted() {
     let (mut fixture, home) = running();
-    assert_eq!(fixture.state.unclaimed_volumes().count(), 0);
+    assert_eq!(fixture.state.undeclared_volumes().count(), 0);
     undeclare(&mut fixture);
-    assert_eq!(fixture.state.unclaimed_volumes().collect::<Vec<_>>(), [(&id("db-0"), NodeId(home))]);
+    assert_eq!(fixture.state.undeclared_volumes().collect::<Vec<_>>(), [(&id("db-0"), NodeId(home))]);
     fixture.declare(&[("db", with_volume())]);
-    assert_eq!(fixture.state.unclaimed_volumes().count(), 0);
+    assert_eq!(fixture.state.undeclared_volumes().count(), 0);
 
     let (mut fixture, home) = running();
     undeclare(&mut fixture);
     report(&mut fixture, home, &[]);
-    assert_eq!(fixture.state.unclaimed_volumes().count(), 0);
+    assert_eq!(fixture.state.undeclared_volumes().count(), 0);
 }

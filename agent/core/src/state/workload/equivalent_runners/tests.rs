@@ -1,10 +1,11 @@
+use blixard_model::command::{Command, InstancePhase, NodeInfo, RunnerInventory};
+use blixard_model::manifest::{UpdatePolicy, VmSpec};
+use blixard_model::migration::{Failure, Phase, Report};
+use blixard_model::replication::CopyReport;
+use blixard_model::types::Availability;
+
 use super::*;
-use crate::command::{Command, InstancePhase, NodeInfo, RunnerInventory};
-use crate::manifest::{UpdatePolicy, VmSpec};
-use crate::migration::{Failure, Phase, Report};
-use crate::replication::CopyReport;
 use crate::state::tests::{DB, Fixture, db, id, register, relay_host, vm};
-use crate::types::Availability;
 
 /// The runners `db`, `new` and `newer` differ only in their hypervisors.
 const RUNNERS: [(&str, u64); 4] = [("db", 1), ("new", 1), ("newer", 1), ("larger", 2)];
@@ -82,7 +83,7 @@ fn a_later_change_in_place_keeps_the_runner_and_a_drain_waits_for_it() {
 #[test]
 fn a_guest_that_keeps_failing_gets_its_declared_runner() {
     let mut fixture = outdated();
-    fixture.report_exits(DB, crate::unit::CrashLoop::REPORTED_EXITS);
+    fixture.report_exits(DB, blixard_model::unit::CrashLoop::REPORTED_EXITS);
     fixture.settle();
     assert_eq!(running(&fixture), (1, "new"));
 }

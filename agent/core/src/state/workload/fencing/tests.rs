@@ -1,8 +1,9 @@
+use blixard_model::command::Command;
+use blixard_model::fence::{SuspendedInstances, SuspensionId};
+use blixard_model::types::{BootTime, NodeEpoch};
+
 use super::*;
-use crate::command::Command;
-use crate::fence::{SuspendedInstances, SuspensionId};
 use crate::state::tests::{Fixture, NEXT_BOOT, id, vm};
-use crate::types::{BootTime, NodeEpoch};
 
 /// Returns a cluster in which `web-0` runs, and only its node is schedulable.
 fn running() -> (Fixture, u64) {
@@ -11,7 +12,7 @@ fn running() -> (Fixture, u64) {
     fixture.run();
     let node = fixture.node_of("web-0").unwrap();
     for other in (1..=3).filter(|other| *other != node) {
-        let availability = crate::types::Availability::Cordoned;
+        let availability = blixard_model::types::Availability::Cordoned;
         fixture.propose(Command::SetAvailability { node: NodeId(other), availability, abandon_volumes: false });
     }
     (fixture, node)

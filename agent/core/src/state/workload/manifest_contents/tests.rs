@@ -1,10 +1,10 @@
+use blixard_model::command::{Command, Entry, ManifestOrigin};
+use blixard_model::manifest::AdoptionPolicy;
+use blixard_model::types::{Level, NodeId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{Command, Entry, ManifestOrigin};
-use crate::manifest::AdoptionPolicy;
 use crate::state::tests::{Fixture, TERM, assert_refused, manifest, vm};
-use crate::types::{Level, NodeId};
 
 const PART_BYTES: usize = 40;
 

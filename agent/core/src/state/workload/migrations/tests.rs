@@ -1,13 +1,14 @@
 //! Examples of each rule of the handover. `tests/replication/migration` checks their combinations.
 
+use blixard_model::command::{Command, InstancePhase};
+use blixard_model::migration::Step;
+use blixard_model::replication::CopyReport;
+use blixard_model::types::Availability;
+
 use super::*;
-use crate::command::{Command, InstancePhase};
-use crate::migration::Step;
 use crate::reconcile::migration_orders;
-use crate::replication::CopyReport;
 use crate::state::InitialNode;
 use crate::state::tests::{DB, Fixture, assert_refused, db, id, vm};
-use crate::types::Availability;
 
 const UNDECIDED: [Phase; 3] = [Phase::Checking, Phase::Preparing, Phase::Copying];
 

@@ -1,10 +1,9 @@
 //! The stored progress of a rollout and of each of its replicas.
 
+use blixard_model::format;
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::Timestamp;
 use serde::{Deserialize, Serialize};
-
-use crate::format;
-use crate::manifest::VmSpec;
-use crate::types::Timestamp;
 
 /// A change to a VM's spec that has not reached all of its instances.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,8 +1,9 @@
+use blixard_model::command::{Command, InstancePhase, ManifestOrigin, VmReport};
+use blixard_model::manifest::{DiskLimits, Manifest};
+use blixard_model::types::{Exit, NodeId, Resources};
+
 use super::*;
-use crate::command::{Command, InstancePhase, ManifestOrigin, VmReport};
-use crate::manifest::{DiskLimits, Manifest};
 use crate::state::tests::{Fixture, assert_refused, id, vm};
-use crate::types::{Exit, NodeId, Resources};
 
 /// Returns the same VM with different runners, as after a nixpkgs update.
 fn version(version: &str, replicas: usize) -> VmSpec {

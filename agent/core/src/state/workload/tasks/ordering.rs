@@ -7,14 +7,14 @@
 //! 3. An occurrence is accepted once, unless the clock was set back to before the last accepted occurrence.
 //! 4. No time that a wrong clock recorded delays a schedule, a retry or a timeout once the clock is correct.
 
+use blixard_model::command::{Reply, ScheduledRun, TaskPhase, TaskSpec};
+use blixard_model::format;
+use blixard_model::refusal::Refusal;
+use blixard_model::types::{Exit, Hash, TaskId, TaskName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{AbortReason, STOP_TIMEOUT_MS, Task, TaskOrdering, bytes, is_in_future, validate_spec};
-use crate::command::{Reply, ScheduledRun, TaskPhase, TaskSpec};
-use crate::format;
-use crate::refusal::Refusal;
 use crate::state::State;
-use crate::types::{Exit, Hash, TaskId, TaskName, Timestamp};
 
 /// Maximum number of runs of one schedule that wait behind an active run. Below feature level 7, one run waits.
 pub const MAX_QUEUED_RUNS: usize = 100;

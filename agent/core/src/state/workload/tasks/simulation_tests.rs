@@ -5,16 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::command::{Command, Entry, Reply, ScheduledRun, TaskOptions, TaskPhase, TaskSpec};
+use blixard_model::types::{Exit, Generation, NodeId, Resources, TaskId, TaskName, Timestamp};
+use blixard_model::unit::{ExitRecord, Observed, ObservedTask, UnitChange, UnitPhase};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 
-use crate::command::{Command, Entry, Reply, ScheduledRun, TaskOptions, TaskPhase, TaskSpec};
-use crate::reconcile::{KnownAttempts, UnitChange, reconcile, report};
+use crate::reconcile::{KnownAttempts, reconcile, report};
 use crate::schedule::schedule;
 use crate::state::tests::{Fixture, TERM};
 use crate::state::{State, is_in_future};
-use crate::types::{Exit, Generation, NodeId, Resources, TaskId, TaskName, Timestamp};
-use crate::unit::{ExitRecord, Observed, ObservedTask, UnitPhase};
 
 const HOSTS: usize = 3;
 const PERIOD_MS: u64 = 30_000;
@@ -184,7 +184,7 @@ impl World {
             }
         }
         let running = tasks.iter().filter(|report| report.phase == TaskPhase::Running);
-        host.attempts.claimed.extend(running.map(|report| report.task));
+        host.attempts.reported_running.extend(running.map(|report| report.task));
         self.apply(Command::Report { node: node(index), vms: vec![], tasks });
     }
 

@@ -1,8 +1,9 @@
+use blixard_model::command::{Command, ScheduledRun, TaskOptions};
+use blixard_model::types::{Labels, Resources};
+
 use super::ordering::MAX_QUEUED_RUNS;
 use super::*;
-use crate::command::{Command, ScheduledRun, TaskOptions};
 use crate::state::tests::{Fixture, assert_refused};
-use crate::types::{Labels, Resources};
 
 #[test]
 fn a_queued_or_running_task_can_be_cancelled_and_then_removed() {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use blixard_core::predict::forecast::{Departure, DrainOutcome};
-use blixard_core::replication::CopyMode;
 use blixard_core::state::{GUARDED_REMOVAL_SINCE, State};
-use blixard_core::types::{Hypervisor, InstanceId, NodeId, Timestamp};
+use blixard_model::replication::CopyMode;
+use blixard_model::types::{Hypervisor, InstanceId, NodeId, Timestamp};
 use blixard_proto::state::copy_date;
 
 use super::super::standbys::accept_command;

@@ -1,11 +1,11 @@
 //! The parts of plans that concern live migrations.
 
-use blixard_core::command::RunnerPresence;
-use blixard_core::migration::BlockedReason;
 use blixard_core::predict::forecast::{Departure, DrainOutcome};
 use blixard_core::schedule::DrainWait;
 use blixard_core::schedule::maintenance::migrations::blocked_reason;
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_model::command::RunnerPresence;
+use blixard_model::migration::BlockedReason;
+use blixard_model::types::{InstanceId, NodeId};
 
 use super::{MOVE, Planner};
 use crate::api::view::maintenance;

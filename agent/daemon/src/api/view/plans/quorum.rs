@@ -3,7 +3,7 @@
 use blixard_cluster::server::RaftStatus;
 use blixard_core::membership::Voters;
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
+use blixard_model::types::NodeId;
 
 /// What the loss of the quorum means to a user.
 const EFFECT: &str = "without it, the cluster accepts no changes and VMs with automatic failover are suspended or killed; \

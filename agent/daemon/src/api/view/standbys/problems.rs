@@ -1,8 +1,8 @@
 //! The problems of standbys and of moves. Writes that wait are reported by their host, which needs no quorum for that.
 
-use blixard_core::replication::{CopyState, Handover, Standby};
 use blixard_core::schedule::{UnfitReason, awaited_copies};
-use blixard_core::types::{Failover, InstanceId, Timestamp};
+use blixard_model::replication::{CopyState, Handover, Standby};
+use blixard_model::types::{Failover, InstanceId, Timestamp};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::copy_date;

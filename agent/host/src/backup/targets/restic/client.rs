@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use blixard_core::types::{ClusterId, NodeName};
+use blixard_model::types::{ClusterId, NodeName};
 use blixard_sys::program::run_tool;
 use serde::de::DeserializeOwned;
 use time::OffsetDateTime;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::types::{ClusterId, InstanceId};
+use blixard_model::types::{ClusterId, InstanceId};
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use blixard_core::limits;
+use blixard_model::limits;
 use blixard_sys::input;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};

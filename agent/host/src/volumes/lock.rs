@@ -1,0 +1,87 @@
+//! The lock that lets one operation at a time work on an instance's volumes.
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use blixard_model::types::InstanceId;
+
+use super::{VolumeDir, VolumesError};
+
+/// Exclusive use of an instance's volumes, until it is dropped or the process exits.
+#[derive(Debug)]
+pub struct VolumeLock(Vec<File>);
+
+impl Drop for VolumeLock {
+    fn drop(&mut self) {
+        // Closing the files is not enough while a child process that is being spawned shares them.
+        self.0.iter().for_each(|file| drop(file.unlock()));
+    }
+}
+
+/// A lock whose holder gives way to any other operation.
+#[derive(Debug)]
+pub struct PreemptibleLock {
+    /// Another operation removes this file, which works on a full disk too.
+    marker: PathBuf,
+    _lock: VolumeLock,
+}
+
+impl PreemptibleLock {
+    /// Returns whether the holder must drop the lock.
+    pub fn is_preempted(&self) -> bool {
+        !self.marker.exists()
+    }
+}
+
+impl Drop for PreemptibleLock {
+    fn drop(&mut self) {
+        // A leftover only makes the next operation wait longer for a lock that is not preemptible.
+        _ = fs::remove_file(&self.marker);
+    }
+}
+
+impl VolumeDir {
+    /// Like [`Self::lock_instance`], until another operation calls [`Self::preempt`].
+    ///
+    /// # Errors
+    /// `Busy`, `Note`.
+    pub fn lock_preemptibly(&self, instance: &InstanceId) -> Result<PreemptibleLock, VolumesError> {
+        let lock = self.lock_instance(instance)?;
+        let marker = self.preemption_marker(instance);
+        File::create(&marker).map_err(|source| VolumesError::Note { path: marker.clone(), source })?;
+        Ok(PreemptibleLock { marker, _lock: lock })
+    }
+
+    /// Asks the holder of a preemptible lock to drop it. Returns whether there is one that had not been asked yet.
+    pub fn preempt(&self, instance: &InstanceId) -> bool {
+        fs::remove_file(self.preemption_marker(instance)).is_ok()
+    }
+
+    fn preemption_marker(&self, instance: &InstanceId) -> PathBuf {
+        self.notes_path(&format!("{instance}.preemptible"))
+    }
+
+    /// Locks an instance's volumes, which need not exist yet.
+    ///
+    /// # Errors
+    /// `Busy` if another operation has locked them; `Note`.
+    pub fn lock_instance(&self, instance: &InstanceId) -> Result<VolumeLock, VolumesError> {
+        drop(self.lock_notes()?);
+        let path = self.notes_path(&format!("{instance}.lock"));
+        let lock = |path: &Path, opened: io::Result<File>| {
+            let failed = |source| VolumesError::Note { path: path.to_owned(), source };
+            let file = opened.map_err(failed)?;
+            match file.try_lock() {
+                Ok(()) => Ok(file),
+                Err(TryLockError::WouldBlock) => Err(VolumesError::Busy { instance: instance.clone() }),
+                Err(TryLockError::Error(source)) => Err(failed(source)),
+            }
+        };
+        let own = lock(&path, OpenOptions::new().append(true).create(true).open(&path))?;
+        // An older release locks the volume directory instead, and its backup may outlive an upgrade.
+        let directory = self.path(&instance.to_string());
+        let legacy = directory.exists().then(|| lock(&directory, File::open(&directory))).transpose()?;
+        Ok(VolumeLock([own].into_iter().chain(legacy).collect()))
+    }
+}

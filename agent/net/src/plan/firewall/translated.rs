@@ -1,0 +1,59 @@
+//! The rules of the table `ip blixard-firewall`, which check a connection that will have this host's address at the tap.
+//!
+//! That applies to services, to NAT, and to the host's unprivileged programs, such as tasks and guests with user networking.
+
+use std::collections::BTreeMap;
+
+use blixard_model::firewall::{FirewallDirectory, Policy};
+use blixard_model::manifest::Direction::Inbound;
+use blixard_model::types::{NetworkName, VmName};
+
+use super::rules::{self, PeerField};
+use crate::plan::ruleset::{Ruleset, addresses, braced, each};
+
+const CLIENT: PeerField = PeerField { family: "ip", expression: "ct original ip saddr" };
+
+/// Returns the rules for the time in which the services change. They keep the checks that only `previous` has.
+pub fn transitional(previous: &BTreeMap<VmName, Policy>, directory: &FirewallDirectory) -> Ruleset {
+    let mut both = directory.clone();
+    for (vm, before) in previous {
+        if both.policies.get(vm).is_none_or(|policy| policy.translated.is_empty()) {
+            both.policies.insert(vm.clone(), before.clone());
+        }
+    }
+    ruleset(&both)
+}
+
+pub fn ruleset(directory: &FirewallDirectory) -> Ruleset {
+    let mut table = Ruleset::default();
+    let mut owners = BTreeMap::new();
+    for (vm, policy) in directory.policies.iter().filter(|(_, policy)| !policy.translated.is_empty()) {
+        rules::add_counters(&mut table, vm, policy);
+        let chain = rules::chain_name(vm, Inbound);
+        let by_port = rules::add_peer_chains(&mut table, vm, policy, Inbound, &[CLIENT], "accept");
+        table.chain(&chain, by_port + &rules::final_drop(vm, Inbound));
+        owners.extend(policy.translated.iter().map(|ip| (ip, format!("{ip} : goto {chain}"))));
+    }
+    let Some((guests, chains)) = braced(owners.keys()).zip(braced(owners.values())) else { return table };
+    let check = format!(
+        "ct state established tcp flags & (syn | ack) != syn accept
+        ct state related accept
+        ct direction reply accept
+        ip daddr vmap {chains}"
+    );
+    table.chain("check", check);
+    let forged = each(addresses(&directory.private_subnets, "ip"), |subnets| {
+        let bridges = NetworkName::BRIDGE_PREFIX;
+        format!("ct direction original ip saddr {subnets} iifname != \"{bridges}*\" ip daddr {guests} drop")
+    });
+    table.chain("published", forged + "goto check");
+    // Each hook directly follows that of a translation.
+    table.base_chain("prerouting", "filter hook prerouting priority -99", "ct status dnat goto published");
+    table.base_chain("output", "filter hook output priority -99", "meta skuid != 0 goto check");
+    table.base_chain(
+        "postrouting",
+        "filter hook postrouting priority 101",
+        "ct status & (snat | dnat) == snat goto check",
+    );
+    table
+}

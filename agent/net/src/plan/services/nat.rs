@@ -1,0 +1,140 @@
+//! The rules of the table `ip blixard-services`, which translates connections to ready replicas in turn.
+//!
+//! The host's firewall needs no open port: these connections are forwarded, and all others are refused before it.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use blixard_model::manifest::PublishedPort;
+use blixard_model::network::Directory;
+use blixard_model::types::NetworkName;
+
+use super::return_routes::ReturnRoutes;
+use super::{COUNTER_PREFIX, Entry, Frontend, ServicePlan};
+use crate::plan::ruleset::{Ruleset, braced, each};
+
+const TO_THIS_HOST: &str = "fib daddr type local goto published";
+
+pub fn ruleset(directory: &Directory, plan: &ServicePlan) -> Ruleset {
+    let ServicePlan { frontends, provider_links, return_routes, sources, .. } = plan;
+    let mut table = Ruleset::default();
+    if frontends.is_empty() {
+        return table;
+    }
+    for vm in frontends.iter().map(|frontend| &frontend.vm).collect::<BTreeSet<_>>() {
+        table.counter(format!("{COUNTER_PREFIX}{vm}"));
+    }
+    let mut internal = Vec::new();
+    let mut on_hosts = Vec::new();
+    let mut on_floating = Vec::new();
+    let mut floating = BTreeSet::new();
+    for frontend in frontends {
+        match frontend.entry {
+            Entry::Internal(ip) => internal.push(format!("ip daddr {ip} {}", translate(frontend, &frontend.targets))),
+            Entry::Published(port @ PublishedPort { address: Some(ip), .. }) => {
+                floating.insert(ip);
+                on_floating.extend(of_published(frontend, port).iter().map(|rule| format!("ip daddr {ip} {rule}")));
+            }
+            Entry::Published(port) => on_hosts.extend(of_published(frontend, port)),
+        }
+    }
+    let floating = braced(floating);
+    on_floating.extend(floating.iter().map(|all| format!("ip daddr {all} meta l4proto != icmp goto refuse")));
+    let published = format!(
+        "ip daddr {{ 127.0.0.0/8, 169.254.0.0/16 }} accept
+        {private}
+        {on_floating}
+        goto on-hosts",
+        private = each(directory.networks.values(), |network| format!("ip daddr {} accept", network.settings.subnet)),
+        on_floating = on_floating.join("\n"),
+    );
+    table.chain("refuse", "meta l4proto tcp reject with tcp reset\nreject");
+    table.chain("internal", internal.join("\n"));
+    table.chain("on-hosts", on_hosts.join("\n"));
+    table.chain("published", published);
+    // A provider delivers to the former holder until it has changed the route.
+    let delivered = each(provider_links, |(ip, link)| format!("iifname \"{link}\" ip daddr {ip} goto published"));
+    let prerouting = from_guests(directory) + &delivered + TO_THIS_HOST;
+    table.base_chain("prerouting", "nat hook prerouting priority -100", prerouting);
+    table.base_chain("output", "nat hook output priority -100", format!("jump internal\n{TO_THIS_HOST}"));
+    table.base_chain("postrouting", "nat hook postrouting priority 100", masquerade(directory));
+    if let Some(rule) = mark_replies(directory, return_routes) {
+        table.base_chain(
+            "replies",
+            "filter hook prerouting priority -98",
+            rule + &sources.mark_outbound(&return_routes.marks),
+        );
+    }
+    if let Some(all) = floating {
+        // While an address moves, hosts and routers may pass its packets in a circle. The ICMP error at their expiry would
+        // abort a TCP handshake that can still succeed.
+        table.base_chain("loops", "filter hook forward priority 0", format!("ip daddr {all} ip ttl < 16 drop"));
+    }
+    sources.add_inbound_rules(&mut table, directory);
+    table
+}
+
+/// The reply to a guest is not marked, because the table of an uplink has no route to a private network.
+fn mark_replies(directory: &Directory, routes: &ReturnRoutes) -> Option<String> {
+    let marks = braced(routes.marks.iter().map(|(ip, mark)| format!("{ip} : {mark:#x}")))?;
+    let replicas = directory.services.by_vm.values().flat_map(|service| &service.replicas);
+    let replicas = braced(replicas.map(|replica| replica.ip).collect::<BTreeSet<_>>())?;
+    let to_guests = each(directory.networks.values(), |network| format!("ip daddr {} accept", network.settings.subnet));
+    Some(format!(
+        "{to_guests}ct status dnat ct direction reply ip saddr {replicas} meta mark set ct original ip daddr map {marks}\n"
+    ))
+}
+
+/// A guest cannot reach other hosts, so its own takes their place. Only that knows the client for a firewall.
+fn from_guests(directory: &Directory) -> String {
+    let hosts = braced(directory.protected_addresses().filter(IpAddr::is_ipv4).collect::<BTreeSet<_>>());
+    each(&directory.networks, |(name, network)| {
+        let from_guest = format!("iifname \"{}\"", name.bridge());
+        let outside = if network.settings.nat {
+            each(&hosts, |hosts| format!("{from_guest} ip daddr {hosts} goto published"))
+        } else {
+            format!("{from_guest} accept")
+        };
+        format!("{from_guest} ip daddr {} goto internal\n{outside}", network.settings.subnet)
+    })
+}
+
+/// A private network masquerades by itself.
+fn masquerade(directory: &Directory) -> String {
+    let on_lans = directory.services.by_vm.values().filter(|service| !service.is_private);
+    let replicas: BTreeSet<_> = on_lans.flat_map(|service| &service.replicas).map(|replica| replica.ip).collect();
+    each(braced(replicas), |replicas| format!("ct status dnat ip daddr {replicas} masquerade"))
+}
+
+/// Returns the rules of a published port, without its address.
+fn of_published(frontend: &Frontend, port: PublishedPort) -> Vec<String> {
+    let protocol = port.protocol;
+    let displaced = frontend.displaced.iter().map(|listener| match listener.ip() {
+        &Ipv4Addr::UNSPECIFIED => format!("{protocol} dport {} accept", listener.port()),
+        ip => format!("ip daddr {ip} {protocol} dport {} accept", listener.port()),
+    });
+    let mut rules: Vec<_> = displaced.collect();
+    let matching = format!("{protocol} dport {}", port.ports());
+    let to_any = translate(frontend, &frontend.targets);
+    let Some(local) = &frontend.local_targets else {
+        rules.push(format!("{matching} {to_any}"));
+        return rules;
+    };
+    // A floating address then moves to another replica's host, and TCP repeats the SYN.
+    let is_moving = port.address.is_some() && local.is_empty() && !frontend.targets.is_empty();
+    let to_local = if is_moving { "drop".to_owned() } else { translate(frontend, local) };
+    rules.push(format!("iifname \"{}*\" {matching} {to_any}", NetworkName::BRIDGE_PREFIX));
+    rules.push(format!("{matching} {to_local}"));
+    rules
+}
+
+fn translate(Frontend { vm, entry, .. }: &Frontend, targets: &[Ipv4Addr]) -> String {
+    let Some(numbered) = braced(targets.iter().enumerate().map(|(index, ip)| format!("{index} : {ip}"))) else {
+        return "goto refuse".to_owned();
+    };
+    let port = match entry {
+        Entry::Published(PublishedPort { guest_port, last_port: None, .. }) => format!(" : {guest_port}"),
+        _ => String::new(),
+    };
+    format!("counter name \"{COUNTER_PREFIX}{vm}\" dnat to numgen inc mod {} map {numbered}{port}", targets.len())
+}
