@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_model::command::{
-    Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory,
-};
+use blixard_model::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, VolumeDirectory};
 use blixard_model::types::{Exit, Failover, Generation, InstanceId, Level, NodeId, TaskId, Timestamp};
-use blixard_model::unit::{DiskFault, Observed, ObservedTask, ObservedVm, TaskUnit, UnitChange, UnitPhase, Unready};
+use blixard_model::unit::{Observed, ObservedTask, ObservedVm, TaskUnit, UnitChange, UnitPhase};
 
 use crate::membership::is_working_server;
 use crate::schedule::maintenance::reboots::quorum_blocker;
@@ -17,6 +15,7 @@ mod health;
 mod migration_orders;
 mod migrations;
 mod replication_orders;
+mod reports;
 mod starts;
 
 pub use health::{liveness_checks, readiness_checks};
@@ -24,6 +23,7 @@ pub use migration_orders::migration_orders;
 use migrations::Verdict;
 pub use migrations::report_reception;
 pub use replication_orders::replication_orders;
+pub use reports::report;
 pub use starts::starting;
 
 /// Returns the actions that make this node's units match its placements. Stops come before starts.
@@ -33,90 +33,161 @@ pub use starts::starting;
 /// node has a unit, a file or a GC root.
 #[must_use]
 pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &KnownAttempts) -> Vec<UnitAction> {
-    let mut stops = Vec::new();
-    let mut starts = Vec::new();
-    let may_start = |placement: &Placement| state.absent().is_empty() && is_in_armed_epoch(placement, observed);
-    let stop = |change, reason| UnitAction { change, reason };
-    for (id, vm) in observed.vms.iter().filter(|(id, _)| !may_resume(node, state, id, observed)) {
-        match migrations::verdict(node, state, id, observed) {
-            Verdict::Unaffected => {}
-            Verdict::Keep => continue,
-            Verdict::Discard(attempt) => {
-                stops.push(stop(UnitChange::DiscardVm(id.clone(), attempt), Reason::MigrationOver));
-                continue;
-            }
-        }
-        match placement_here(node, state, id) {
-            None => stops.push(stop(UnitChange::StopVm(id.clone()), Reason::NotPlacedHere)),
-            Some(placement) if has_other_failover(placement, vm) => {
-                stops.push(stop(UnitChange::StopVm(id.clone()), Reason::FailoverChanged));
-            }
-            // An update waits, because a guest that cannot write cannot shut down either.
-            Some(_) if observed.disk_faults.contains_key(id) => {}
-            Some(placement) => {
-                let other = vm.installed.as_ref().is_none_or(|unit| unit.runner != placement.unit.runner);
-                let is_live_update = updates_live(id, placement, vm, observed, attempts);
-                if other && may_start(placement) && vm.phase != UnitPhase::Inactive && !is_live_update {
-                    stops.push(stop(UnitChange::StopVm(id.clone()), Reason::RunnerChanged));
-                }
-            }
-        }
+    let mut actions = Vec::new();
+
+    for (id, vm) in &observed.vms {
+        actions.extend(vm_stop(node, state, id, vm, observed, attempts));
     }
-    for (id, task) in &observed.tasks {
-        let placed = state.tasks().get(id).is_some_and(|task| task.node == Some(node) && !task.is_finished());
-        if !placed && (task.phase != UnitPhase::Inactive || task.installed.is_some() || task.last_exit.is_some()) {
-            stops.push(stop(UnitChange::StopTask(*id), Reason::TaskOver));
-        }
+    for (id, unit) in &observed.tasks {
+        actions.extend(task_stop(node, state, *id, unit));
     }
-    let is_blocked = |id| {
-        observed.disk_faults.contains_key(id)
-            || observed.suspended.contains(id)
-            || migrations::is_held(state, id, observed)
-    };
-    for (id, placement) in placements_here(node, state).filter(|(id, _)| !is_blocked(*id)) {
-        let vm = observed.vms.get(id);
-        let installed = vm.and_then(|vm| vm.installed.as_ref());
-        let live = vm.is_some_and(|vm| vm.phase != UnitPhase::Inactive);
-        let wanted = state.desired_unit(placement);
-        let keeps_runner =
-            installed.is_some_and(|unit| (&unit.runner, unit.failover) == (&wanted.runner, wanted.failover));
-        let is_live_update =
-            vm.is_some_and(|vm| may_start(placement) && updates_live(id, placement, vm, observed, attempts));
-        if live && (keeps_runner || is_live_update) {
-            if installed != Some(&wanted) {
-                let change = UnitChange::UpdateVm(wanted, placement.epoch);
-                let reason = if keeps_runner { Reason::LimitsChanged } else { Reason::RunnerChanged };
-                starts.push(UnitAction { change, reason });
-            }
-        } else if may_start(placement)
-            && !placement.is_held
-            && state.instances()[id].incoming_copy().is_none()
-            && final_exit(placement, vm).is_none()
-            && health::crash_loop(id, placement, observed).is_none_or(|failing| failing.backoff_seconds == 0)
-        {
-            let change = UnitChange::StartVm(wanted, placement.epoch, state.volumes_of(id));
-            starts.push(UnitAction { change, reason: Reason::PlacedHere });
-        }
+
+    for (id, placement) in placements_here(node, state) {
+        actions.extend(vm_start_or_update(state, id, placement, observed, attempts));
     }
     for (id, task) in tasks_here(node, state) {
-        // A file without a unit or an exit record is left over from an aborted start.
-        let untouched =
-            observed.tasks.get(id).is_none_or(|task| task.phase == UnitPhase::Inactive && task.last_exit.is_none());
-        // A task is started only after it was reported as running, and only by the agent process that reported it. So
-        // it never runs twice.
-        if task.phase == Some(TaskPhase::Running) && untouched && attempts.reported_running.contains(id) {
-            let unit = TaskUnit {
-                task: *id,
-                command: task.spec.command.clone(),
-                cpus: task.spec.request.cpus,
-                memory_max_mib: task.spec.request.memory_mib,
-            };
-            starts.push(UnitAction { change: UnitChange::StartTask(unit), reason: Reason::PlacedHere });
+        actions.extend(task_start(*id, task, observed, attempts));
+    }
+
+    actions.extend(migrations::receptions(node, state, observed));
+    actions
+}
+
+/// Returns the action that stops or discards an instance's unit, if that must not keep running.
+fn vm_stop(
+    node: NodeId,
+    state: &State,
+    id: &InstanceId,
+    vm: &ObservedVm,
+    observed: &Observed,
+    attempts: &KnownAttempts,
+) -> Option<UnitAction> {
+    if may_resume(node, state, id, observed) {
+        return None;
+    }
+
+    match migrations::verdict(node, state, id, observed) {
+        Verdict::Unaffected => {}
+        Verdict::Keep => return None,
+        Verdict::Discard(attempt) => {
+            let change = UnitChange::DiscardVm(id.clone(), attempt);
+            return Some(UnitAction { change, reason: Reason::MigrationOver });
         }
     }
-    stops.append(&mut starts);
-    stops.extend(migrations::receptions(node, state, observed));
-    stops
+
+    let reason = match placement_here(node, state, id) {
+        None => Reason::NotPlacedHere,
+        Some(placement) if has_other_failover(placement, vm) => Reason::FailoverChanged,
+        Some(placement) if restarts_for_update(state, id, placement, vm, observed, attempts) => Reason::RunnerChanged,
+        Some(_) => return None,
+    };
+    Some(UnitAction { change: UnitChange::StopVm(id.clone()), reason })
+}
+
+/// Returns whether a guest should stop now, in order to start again with its placement's runner.
+fn restarts_for_update(
+    state: &State,
+    id: &InstanceId,
+    placement: &Placement,
+    vm: &ObservedVm,
+    observed: &Observed,
+    attempts: &KnownAttempts,
+) -> bool {
+    // An update waits, because a guest that cannot write cannot shut down either.
+    if observed.disk_faults.contains_key(id) {
+        return false;
+    }
+
+    let has_other_runner = vm.installed.as_ref().is_none_or(|unit| unit.runner != placement.unit.runner);
+    has_other_runner
+        && vm.phase != UnitPhase::Inactive
+        && may_start(state, placement, observed)
+        && !updates_live(id, placement, vm, observed, attempts)
+}
+
+/// Returns the action that removes what is left of a task that has finished or is not placed here.
+fn task_stop(node: NodeId, state: &State, id: TaskId, unit: &ObservedTask) -> Option<UnitAction> {
+    let is_placed_here = state.tasks().get(&id).is_some_and(|task| task.node == Some(node) && !task.is_finished());
+    let has_remains = unit.phase != UnitPhase::Inactive || unit.installed.is_some() || unit.last_exit.is_some();
+    if is_placed_here || !has_remains {
+        return None;
+    }
+    Some(UnitAction { change: UnitChange::StopTask(id), reason: Reason::TaskOver })
+}
+
+/// Returns the action that starts an instance which is placed here, or updates its unit while it keeps running.
+fn vm_start_or_update(
+    state: &State,
+    id: &InstanceId,
+    placement: &Placement,
+    observed: &Observed,
+    attempts: &KnownAttempts,
+) -> Option<UnitAction> {
+    if observed.disk_faults.contains_key(id)
+        || observed.suspended.contains(id)
+        || migrations::is_held(state, id, observed)
+    {
+        return None;
+    }
+
+    let vm = observed.vms.get(id);
+    let wanted = state.desired_unit(placement);
+    if let Some(vm) = vm
+        && vm.phase != UnitPhase::Inactive
+        && let Some(installed) = &vm.installed
+    {
+        if *installed == wanted {
+            return None;
+        }
+        if installed.runner == wanted.runner && installed.failover == wanted.failover {
+            let change = UnitChange::UpdateVm(wanted, placement.epoch);
+            return Some(UnitAction { change, reason: Reason::LimitsChanged });
+        }
+        if may_start(state, placement, observed) && updates_live(id, placement, vm, observed, attempts) {
+            let change = UnitChange::UpdateVm(wanted, placement.epoch);
+            return Some(UnitAction { change, reason: Reason::RunnerChanged });
+        }
+    }
+
+    let should_start = may_start(state, placement, observed)
+        && !placement.is_held
+        && state.instances()[id].incoming_copy().is_none()
+        && final_exit(placement, vm).is_none()
+        && health::crash_loop(id, placement, observed).is_none_or(|failing| failing.backoff_seconds == 0);
+    if !should_start {
+        return None;
+    }
+    let change = UnitChange::StartVm(wanted, placement.epoch, state.volumes_of(id));
+    Some(UnitAction { change, reason: Reason::PlacedHere })
+}
+
+/// Returns the action that starts a task which is placed here.
+fn task_start(id: TaskId, task: &Task, observed: &Observed, attempts: &KnownAttempts) -> Option<UnitAction> {
+    // A task is started only after it was reported as running, and only by the agent process that reported it. So
+    // it never runs twice.
+    if task.phase != Some(TaskPhase::Running) || !attempts.reported_running.contains(&id) {
+        return None;
+    }
+
+    // A file without a unit or an exit record is left over from an aborted start, so it does not count.
+    let has_started =
+        observed.tasks.get(&id).is_some_and(|unit| unit.phase != UnitPhase::Inactive || unit.last_exit.is_some());
+    if has_started {
+        return None;
+    }
+
+    let unit = TaskUnit {
+        task: id,
+        command: task.spec.command.clone(),
+        cpus: task.spec.request.cpus,
+        memory_max_mib: task.spec.request.memory_mib,
+    };
+    Some(UnitAction { change: UnitChange::StartTask(unit), reason: Reason::PlacedHere })
+}
+
+/// Returns whether an instance can start here without the risk that it also runs on another host.
+fn may_start(state: &State, placement: &Placement, observed: &Observed) -> bool {
+    state.absent().is_empty() && is_in_armed_epoch(placement, observed)
 }
 
 /// Returns whether an instance is suspended and still placed here. A stop waits, so that its guest can shut down.
@@ -133,9 +204,12 @@ fn updates_live(
     observed: &Observed,
     attempts: &KnownAttempts,
 ) -> bool {
-    let Some(installed) = vm.installed.as_ref().filter(|_| placement.in_place) else { return false };
-    (vm.phase == UnitPhase::Running && !observed.paused.contains(id))
-        && (installed.runner != placement.unit.runner && installed.failover == placement.unit.failover)
+    let Some(installed) = &vm.installed else { return false };
+    let is_running = vm.phase == UnitPhase::Running && !observed.paused.contains(id);
+    placement.in_place
+        && is_running
+        && installed.runner != placement.unit.runner
+        && installed.failover == placement.unit.failover
         && attempts.restarts(id, placement.unit.generation).is_none()
 }
 
@@ -174,28 +248,39 @@ const SIZES_SINCE: Level = Level(7);
 /// Returns a report of the volume directories, if the cluster's record differs and the cluster tracks volumes.
 #[must_use]
 pub fn report_volumes(node: NodeId, state: &State, found: &[VolumeDirectory]) -> Option<Command> {
+    if !state.tracks_volumes() {
+        return None;
+    }
+
     // The cluster stores at most `MAX_DIRECTORIES`. Without this limit, the report would be repeated forever.
-    let known = state.directories_on(node);
     let found = &found[..found.len().min(MAX_DIRECTORIES)];
-    let knows_backups = state.level() >= Some(BACKUPS_SINCE);
-    let size_mib = |found: &VolumeDirectory| if state.level() >= Some(SIZES_SINCE) { found.size_mib } else { 0 };
-    // `abandoned` and `fate` are set by the cluster, so they are not compared.
-    let is_same = |(known, found): (&VolumeDirectory, &VolumeDirectory)| {
-        (&known.name, known.since, known.written) == (&found.name, found.since, found.written)
-            && (!knows_backups || (known.backed_up, known.backup_due) == (found.backed_up, found.backup_due))
-            && known.size_mib == size_mib(found)
-    };
-    let is_known = known.len() == found.len() && known.iter().zip(found).all(is_same);
-    let reported = |found: &VolumeDirectory| {
-        let reported = VolumeDirectory { size_mib: size_mib(found), ..found.clone() };
-        if knows_backups {
-            reported
-        } else {
-            VolumeDirectory { backed_up: Timestamp(0), backup_due: Timestamp(0), ..reported }
+    let known = state.directories_on(node);
+    if known.len() == found.len() && known.iter().zip(found).all(|(known, found)| is_recorded(state, known, found)) {
+        return None;
+    }
+
+    let mut directories = found.to_vec();
+    for directory in &mut directories {
+        if state.level() < Some(SIZES_SINCE) {
+            directory.size_mib = 0;
         }
-    };
-    let report = || Command::ReportVolumes { node, directories: found.iter().map(reported).collect() };
-    (state.tracks_volumes() && !is_known).then(report)
+        if state.level() < Some(BACKUPS_SINCE) {
+            directory.backed_up = Timestamp(0);
+            directory.backup_due = Timestamp(0);
+        }
+    }
+    Some(Command::ReportVolumes { node, directories })
+}
+
+/// Returns whether the cluster's record `known` has everything that a node would report about the directory `found`.
+///
+/// `abandoned` and `fate` are set by the cluster, so they are not compared.
+fn is_recorded(state: &State, known: &VolumeDirectory, found: &VolumeDirectory) -> bool {
+    let reports_backups = state.level() >= Some(BACKUPS_SINCE);
+    let reported_size_mib = if state.level() >= Some(SIZES_SINCE) { found.size_mib } else { 0 };
+    (&known.name, known.since, known.written) == (&found.name, found.since, found.written)
+        && (!reports_backups || (known.backed_up, known.backup_due) == (found.backed_up, found.backup_due))
+        && known.size_mib == reported_size_mib
 }
 
 /// Returns whether this rejoined node should report its return: it runs only what is placed on it, and the cluster knows
@@ -235,128 +320,6 @@ impl KnownAttempts {
     }
 }
 
-/// The feature level from which a node reports pauses and consecutive exits.
-const PAUSE_REPORTS_SINCE: Level = Level(4);
-/// The message of an instance that is paused for lack of space.
-const DISK_FULL: &str = "the host's disk is full; hint: free some space, and the guest resumes automatically";
-/// The message of an instance that is paused because its writes fail.
-const DISK_FAILING: &str = "the guest's writes fail with IO errors; hint: see `blixard status`";
-
-/// Returns reports for this node's instances and tasks whose state differs from the cluster's record.
-#[must_use]
-pub fn report(
-    node: NodeId,
-    state: &State,
-    observed: &Observed,
-    attempts: &KnownAttempts,
-) -> (Vec<VmReport>, Vec<TaskReport>) {
-    let reports_pauses = state.level() >= Some(PAUSE_REPORTS_SINCE);
-    let all = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?)));
-    let vms = all.filter_map(|(id, placement)| {
-        let vm = observed.vms.get(id);
-        let name = id.to_string();
-        let is_earlier = attempts.failed_generations.get(id).is_some_and(|failed| *failed != placement.unit.generation);
-        let message = if is_earlier { String::new() } else { attempts.failure(&name) };
-        if (placement.stopping && attempts.in_progress.contains(&name)) || observed.holds.contains_key(id) {
-            return None;
-        }
-        if observed.suspended.contains(id) {
-            // It has resumed or is gone by the time that a report could be committed.
-            return None;
-        }
-        if placement.stopping && !is_in_armed_epoch(placement, observed) {
-            // The end of its epoch releases the instance. A host that is unarmed or armed at another epoch may be a
-            // disk clone, with the instance still running on the original machine.
-            return None;
-        }
-        let disk_fault = observed.disk_faults.get(id).filter(|_| reports_pauses);
-        let is_paused = reports_pauses && observed.paused.contains(id);
-        let is_as_placed = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| placement.has_unit(unit));
-        let phase = match phase_of(placement, vm, !message.is_empty()) {
-            InstancePhase::Running | InstancePhase::Starting if disk_fault.is_some() => InstancePhase::Paused,
-            InstancePhase::Starting if is_paused && is_as_placed => InstancePhase::Paused,
-            InstancePhase::Running => match observed.unready.get(id) {
-                Some(Unready { was_ready: true, .. }) => InstancePhase::Unready,
-                Some(_) => InstancePhase::Starting,
-                None if is_paused => InstancePhase::Paused,
-                None => InstancePhase::Running,
-            },
-            phase => phase,
-        };
-        let message = match phase {
-            InstancePhase::Unready => observed.unready.get(id).map(|unready| unready.why.clone()).unwrap_or_default(),
-            InstancePhase::Paused => match disk_fault {
-                Some(DiskFault::Full) => DISK_FULL.to_owned(),
-                Some(DiskFault::Failing) => DISK_FAILING.to_owned(),
-                None => String::new(),
-            },
-            // The error of an earlier failed start no longer applies.
-            InstancePhase::Running => {
-                observed.faults.get(id).map(|fault| fault.chars().take(MAX_MESSAGE_CHARS).collect()).unwrap_or_default()
-            }
-            InstancePhase::Starting if message.is_empty() => starts::reason(id, placement, observed, attempts),
-            InstancePhase::Ended(exit) => exits::message(state, placement, exit).unwrap_or(message),
-            _ => message,
-        };
-        let restarts = health::restarts(placement, vm);
-        let crash_loop = health::crash_loop(id, placement, observed);
-        let ends = crash_loop.filter(|_| reports_pauses).map_or(0, |failing| failing.exits);
-        let generation = placement.unit.generation;
-        let phase = if let InstancePhase::Ended(exit) = phase {
-            InstancePhase::Ended(exits::at_level(state, exit))
-        } else {
-            phase
-        };
-        let last_exit = exits::last(state, id, placement, observed, phase);
-        let is_new_exit = last_exit.is_some() && last_exit != state.instances().get(id)?.last_exit();
-        // This needs no report of its own before the guest runs, and a guest must not migrate before that.
-        let is_booting = phase == InstancePhase::Starting || observed.booting.contains(id);
-        let is_known = !is_booting && state.level() >= Some(blixard_model::migration::SINCE);
-        let mobility = observed.mobility.get(id).copied().filter(|_| is_known);
-        let is_news = is_new_exit || (mobility != placement.mobility && !placement.stopping);
-        let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends, last_exit, mobility };
-        let known = (placement.phase, placement.restarts, &placement.message, placement.consecutive_exits);
-        (is_news || known != (now.phase, now.restarts, &now.message, now.ends)).then_some(now)
-    });
-    let tasks = tasks_here(node, state).filter_map(|(id, task)| {
-        if task.stopping.is_some() {
-            // A start that is in progress may not be observable yet.
-            let is_gone = !attempts.in_progress.contains(&id.to_string())
-                && observed.tasks.get(id).is_none_or(|unit| unit.phase == UnitPhase::Inactive);
-            return task.phase.filter(|_| is_gone).map(|phase| TaskReport { task: *id, phase, message: String::new() });
-        }
-        let message = attempts.failure(&id.to_string());
-        let reported_running = attempts.reported_running.contains(id);
-        let phase = task_phase(observed.tasks.get(id), task.phase.is_none() || reported_running, !message.is_empty());
-        let (phase, message) = match phase {
-            TaskPhase::Ended(exit) => {
-                (TaskPhase::Ended(exits::at_level(state, exit)), exits::lost_cause(state, exit).unwrap_or(message))
-            }
-            TaskPhase::Running => (phase, message),
-        };
-        (task.phase != Some(phase)).then_some(TaskReport { task: *id, phase, message })
-    });
-    (vms.collect(), tasks.collect())
-}
-
-fn phase_of(placement: &Placement, vm: Option<&ObservedVm>, failed: bool) -> InstancePhase {
-    if placement.stopping {
-        // Report the stop only once the unit, its file and its GC root are all gone.
-        return if vm.is_none() { InstancePhase::Stopped } else { placement.phase };
-    }
-    let current = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| placement.has_unit(unit));
-    match vm {
-        Some(vm) if current && vm.phase == UnitPhase::Running => InstancePhase::Running,
-        // This includes a unit that still runs with its previous definition.
-        Some(vm) if vm.phase != UnitPhase::Inactive => InstancePhase::Starting,
-        _ => match final_exit(placement, vm) {
-            Some(exit) => InstancePhase::Ended(exit),
-            None if failed => InstancePhase::Ended(Exit::NotStarted),
-            None => InstancePhase::Starting,
-        },
-    }
-}
-
 /// Returns the exit of this generation, if the restart policy does not restart it.
 ///
 /// The unit's own exit record is lost on reboot. The exit that was reported to the cluster is used then.
@@ -371,18 +334,6 @@ fn final_exit(placement: &Placement, vm: Option<&ObservedVm>) -> Option<Exit> {
     };
     let exit = record.map(|record| record.exit).or(known)?;
     (!placement.unit.restart.restarts_after(&exit)).then_some(exit)
-}
-
-/// Returns a task's phase. Running is reported before the start; `ours` is whether this agent makes that report.
-fn task_phase(observed: Option<&ObservedTask>, ours: bool, failed: bool) -> TaskPhase {
-    match observed {
-        Some(unit) if unit.phase != UnitPhase::Inactive => TaskPhase::Running,
-        Some(ObservedTask { last_exit: Some(record), .. }) => TaskPhase::Ended(record.exit),
-        _ if failed => TaskPhase::Ended(Exit::NotStarted),
-        _ if ours => TaskPhase::Running,
-        // An earlier agent process may have started the task, possibly before the host rebooted.
-        _ => TaskPhase::Ended(Exit::HostRestarted),
-    }
 }
 
 /// Returns whether this host is authoritative for a placement. An automatic placement requires a fence that is armed

@@ -74,7 +74,8 @@ pub fn depends_on_time(state: &State, clock: Clock) -> bool {
 fn stop_for(state: &State, id: &InstanceId, placement: &Placement, to: Option<NodeId>) -> Command {
     // The replicas of an `everywhere` VM are interchangeable, and a spare one serves the next host.
     let is_kept = state.level() >= Some(TRANSIT_SINCE) && !state.runs_everywhere(&id.vm);
-    Command::Unplace { instance: id.clone(), generation: placement.unit.generation, to: to.filter(|_| is_kept) }
+    let to = if is_kept { to } else { None };
+    Command::Unplace { instance: id.clone(), generation: placement.unit.generation, to }
 }
 
 /// Returns whether the node has the lease that a start requires. Without one, the instance is placed again once the

@@ -238,13 +238,15 @@ impl Forecast {
     /// Like [`Self::settle`], and lets only the times in `waits_ms` pass while nothing happens.
     fn run(&mut self, waits_ms: &[u64]) -> Result<(), ForecastError> {
         let lost = self.state.nodes().iter().filter(|(node, _)| !self.state.is_alive(**node));
-        for fence in lost.map(|(&node, member)| Command::Fence { node, epoch: member.lease.epoch }).collect::<Vec<_>>()
-        {
+        let fences: Vec<_> = lost.map(|(&node, member)| Command::Fence { node, epoch: member.lease.epoch }).collect();
+        for fence in fences {
             self.execute(fence);
         }
+
         let mut idle_steps = waits_ms.iter();
         for _ in 0..MAX_ROUNDS {
             self.work_left = self.work_left.checked_sub(self.state.instances().len()).ok_or(ForecastError::TooLong)?;
+
             let mut is_changed = self.run_pass();
             for node in std::mem::take(&mut self.affected) {
                 is_changed |= self.release_floating(node);
@@ -252,6 +254,7 @@ impl Forecast {
                     is_changed |= self.execute(report).refusal().is_none();
                 }
             }
+
             if is_changed {
                 idle_steps = waits_ms.iter();
             } else {
@@ -295,21 +298,25 @@ impl Forecast {
 
     /// Returns how the instances differ from those in `before`.
     pub fn changes_since(&self, before: &State) -> Vec<Change> {
-        let running = |state: &State, id: &InstanceId| {
-            let placement = state.observed_placement(id).filter(|placed| !placed.is_finished());
-            placement.map(|placement| (placement.node, placement.unit.runner.clone()))
-        };
         let ids: BTreeSet<_> = before.instances().keys().chain(self.state.instances().keys()).collect();
-        let change = |id: &InstanceId| {
-            let was = running(before, id);
-            let is = running(&self.state, id);
+
+        let mut changes = Vec::new();
+        for id in ids {
+            let old = node_and_runner(before, id);
+            let new = node_and_runner(&self.state, id);
+
+            // An instance that was moving or is new may run in neither state. Its lack of a node is still a change.
             let was_moving =
                 before.instances().get(id).is_some_and(|one| one.placement.is_some() && one.next_node().is_some());
             let is_stranded = self.state.is_queued(id) && (was_moving || !before.is_desired(id));
-            let node = |running: Option<(NodeId, _)>| running.map(|(node, _)| node);
-            (was != is || is_stranded).then(|| Change { instance: id.clone(), from: node(was), to: node(is) })
-        };
-        ids.into_iter().filter_map(change).collect()
+
+            if old != new || is_stranded {
+                let from = old.map(|(node, _)| node);
+                let to = new.map(|(node, _)| node);
+                changes.push(Change { instance: id.clone(), from, to });
+            }
+        }
+        changes
     }
 
     fn execute(&mut self, command: Command) -> Reply {
@@ -349,6 +356,12 @@ impl Forecast {
             None => Ok(reply),
         }
     }
+}
+
+/// Returns the node and the runner of an instance that is running.
+fn node_and_runner<'a>(state: &'a State, id: &InstanceId) -> Option<(NodeId, &'a StorePath)> {
+    let placement = state.observed_placement(id).filter(|placed| !placed.is_finished())?;
+    Some((placement.node, &placement.unit.runner))
 }
 
 #[cfg(test)]

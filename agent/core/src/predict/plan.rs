@@ -77,68 +77,113 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
     state.check_owners(manifest)?;
     state.check_subnets(manifest)?;
     state.service_addresses_for(manifest)?;
+
     let state = &CachedState::new(state);
     let mut planned = Vec::new();
-    let mut add = |instance: &InstanceId, action, why: String| {
-        let live = if action == PlannedAction::Restart { live_runners(state, manifest, instance) } else { None };
-        let volumes = volume_declarations(state, manifest, instance);
-        planned.push(PlannedChange { instance: instance.clone(), action, why, live, volumes });
-    };
     for id in manifest.instances() {
-        let spec = &manifest.vms[&id.vm];
-        let Some(placement) = state.placement(&id) else {
-            match state.desired_spec(&id) {
-                None if state.declaring_vm(&id).is_some() => {
-                    if let Some(why) = change_while_stopped(state, manifest, &id) {
-                        add(&id, PlannedAction::Update, why);
-                    }
-                }
-                None => add(&id, PlannedAction::Start, describe_new(state, &id, spec)),
-                Some(before) if *before == *spec => {}
-                Some(_) => {
-                    add(&id, PlannedAction::Start, "not placed yet, and its declaration changed".to_owned());
-                }
-            }
-            continue;
+        let change = match state.placement(&id) {
+            Some(placement) => change_of_placed(state, manifest, &id, placement),
+            None => change_of_unplaced(state, manifest, &id),
         };
-        if placement.stopping {
-            if state.desired_spec(&id).is_none() {
-                add(&id, PlannedAction::Start, "declared again while stopping".to_owned());
-            }
-            continue;
-        }
-        let differences = || match state.desired_spec(&id).map(|before| before.differences(spec, Some(id.replica))) {
-            None => "declared again".to_owned(),
-            Some(parts) if parts.is_empty() => "an earlier change has not been applied yet".to_owned(),
-            Some(parts) => VmDifference::list(&parts),
-        };
-        if !placement.matches_spec(&id, spec) {
-            let has_runner = placement.has_runner_of(spec);
-            add(&id, if has_runner { PlannedAction::Update } else { PlannedAction::Restart }, differences());
-        } else if state.rules(&id.vm) != spec.placement.as_deref() {
-            add(&id, PlannedAction::Update, VmDifference::PlacementRules.to_string());
-        } else if state.desired_spec(&id).is_some_and(|before| before.router != spec.router) {
-            add(&id, PlannedAction::Update, differences());
+        if let Some((action, why)) = change {
+            planned.push(planned_change(state, manifest, &id, action, why));
         }
     }
+    planned.extend(removals(state, manifest));
+
+    planned.sort_by(|a, b| a.instance.cmp(&b.instance));
+    Ok(planned)
+}
+
+/// Returns the action for a declared instance that is placed, and its reason.
+fn change_of_placed(
+    state: &CachedState<'_>,
+    manifest: &Manifest,
+    id: &InstanceId,
+    placement: &Placement,
+) -> Option<(PlannedAction, String)> {
+    let spec = &manifest.vms[&id.vm];
+    if placement.stopping {
+        return match state.desired_spec(id) {
+            None => Some((PlannedAction::Start, "declared again while stopping".to_owned())),
+            Some(_) => None,
+        };
+    }
+
+    if !placement.matches_spec(id, spec) {
+        let action = if placement.has_runner_of(spec) { PlannedAction::Update } else { PlannedAction::Restart };
+        Some((action, describe_differences(state, id, spec)))
+    } else if state.rules(&id.vm) != spec.placement.as_deref() {
+        Some((PlannedAction::Update, VmDifference::PlacementRules.to_string()))
+    } else if state.desired_spec(id).is_some_and(|before| before.router != spec.router) {
+        Some((PlannedAction::Update, describe_differences(state, id, spec)))
+    } else {
+        None
+    }
+}
+
+/// Returns the action for a declared instance that is not placed, and its reason.
+fn change_of_unplaced(
+    state: &CachedState<'_>,
+    manifest: &Manifest,
+    id: &InstanceId,
+) -> Option<(PlannedAction, String)> {
+    let spec = &manifest.vms[&id.vm];
+    match state.desired_spec(id) {
+        None if state.declaring_vm(id).is_some() => {
+            Some((PlannedAction::Update, change_while_stopped(state, manifest, id)?))
+        }
+        None => Some((PlannedAction::Start, describe_new(state, id, spec))),
+        Some(before) if *before == *spec => None,
+        Some(_) => Some((PlannedAction::Start, "not placed yet, and its declaration changed".to_owned())),
+    }
+}
+
+/// Returns the stops of the instances that the manifest owns and no longer declares.
+fn removals(state: &CachedState<'_>, manifest: &Manifest) -> Vec<PlannedChange> {
     let adds_empty_vm = manifest.instances().any(|id| {
         id.replica == 0
             && manifest.vms[&id.vm].disk_mib > 0
             && state.declaring_vm(&id).is_none()
             && state.node_with_volumes(&id).is_none()
     });
+
+    let mut stops = Vec::new();
     for id in state.instances().keys() {
-        let declared = manifest.vms.get(&id.vm).is_some_and(|spec| usize::from(id.replica) < spec.runners.len());
-        if !declared && state.declaring_vm(id).is_some_and(|vm| vm.owner == Owner::Manifest) {
-            let may_be_renamed = adds_empty_vm && !manifest.vms.contains_key(&id.vm);
-            let advice = if may_be_renamed { RENAME_ADVICE } else { "" };
-            let kept =
-                state.volumes_on(id).map(|node| format!("; its volumes stay on {}{advice}", state.name_of(node)));
-            add(id, PlannedAction::Stop, format!("no longer declared{}", kept.unwrap_or_default()));
+        let is_declared = manifest.vms.get(&id.vm).is_some_and(|spec| usize::from(id.replica) < spec.runners.len());
+        if is_declared || state.declaring_vm(id).is_none_or(|vm| vm.owner != Owner::Manifest) {
+            continue;
         }
+
+        let may_be_renamed = adds_empty_vm && !manifest.vms.contains_key(&id.vm);
+        let advice = if may_be_renamed { RENAME_ADVICE } else { "" };
+        let why = match state.volumes_on(id) {
+            Some(node) => format!("no longer declared; its volumes stay on {}{advice}", state.name_of(node)),
+            None => "no longer declared".to_owned(),
+        };
+        stops.push(planned_change(state, manifest, id, PlannedAction::Stop, why));
     }
-    planned.sort_by(|a, b| a.instance.cmp(&b.instance));
-    Ok(planned)
+    stops
+}
+
+/// Returns the change of an instance, with the runners and volume declarations that it affects.
+fn planned_change(
+    state: &CachedState<'_>,
+    manifest: &Manifest,
+    id: &InstanceId,
+    action: PlannedAction,
+    why: String,
+) -> PlannedChange {
+    let live = if action == PlannedAction::Restart { live_runners(state, manifest, id) } else { None };
+    let volumes = volume_declarations(state, manifest, id);
+    PlannedChange { instance: id.clone(), action, why, live, volumes }
+}
+
+/// Describes how `spec` differs from the current declaration of a placed instance.
+fn describe_differences(state: &CachedState<'_>, id: &InstanceId, spec: &VmSpec) -> String {
+    let Some(before) = state.desired_spec(id) else { return "declared again".to_owned() };
+    let parts = before.differences(spec, Some(id.replica));
+    if parts.is_empty() { "an earlier change has not been applied yet".to_owned() } else { VmDifference::list(&parts) }
 }
 
 /// Describes a new instance, and the data that it starts with.

@@ -1,5 +1,6 @@
 //! Whether one machine can open a connection to another, on each path between them, and what decides that.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
@@ -129,29 +130,15 @@ pub enum ReachError {
 /// See [`ReachError`].
 pub fn paths(state: &State, from: &str, to: &str, traffic: Traffic) -> Result<Vec<Path>, ReachError> {
     let tracer = Tracer { state, resolver: state.resolver().ok_or(ReachError::NoManifest)? };
+
     let mut targets: Vec<_> = tracer.ends(to)?.into_iter().map(|end| (end, traffic)).collect();
     targets.extend(tracer.published_ports(to, traffic));
     let sources = tracer.ends(from)?;
+
     let mut paths = Vec::new();
     for (to, traffic) in targets {
-        let is_ipv6 = to.ip.as_ref().is_some_and(IpAddr::is_ipv6);
-        let mut usable: Vec<_> =
-            sources.iter().filter(|from| from.ip.is_none_or(|ip| ip.is_ipv6() == is_ipv6)).collect();
-        // A guest prefers its address in the destination's network.
-        let is_neighbour = |from: &&End| tracer.network(from) == tracer.network(&to);
-        if usable.iter().any(is_neighbour) {
-            usable.retain(is_neighbour);
-        }
-        for from in usable {
-            let ends = from.instance.iter().chain(&to.instance).map(|id| &id.vm);
-            let vms = ends.chain(tracer.translation(&to, traffic).map(|(vm, _)| vm)).cloned().collect();
-            paths.push(Path {
-                vms,
-                steps: tracer.steps(from, &to, traffic),
-                from: from.clone(),
-                to: to.clone(),
-                traffic,
-            });
+        for from in tracer.usable_sources(&sources, &to) {
+            paths.push(tracer.path(from, &to, traffic));
         }
     }
     if paths.is_empty() { Err(ReachError::NoCommonVersion) } else { Ok(paths) }
@@ -196,9 +183,12 @@ impl Tracer<'_> {
         else {
             return Vec::new();
         };
+
         let nodes = self.state.nodes();
-        let serving = self.state.serving_hosts(vm).into_iter().filter(|_| service.keep_client_address);
-        let host = serving.chain(nodes.keys().copied()).find_map(|node| nodes[&node].address.ip());
+        // A service that keeps the client's address is published only by the hosts of its replicas.
+        let preferred = if service.keep_client_address { self.state.serving_hosts(vm) } else { BTreeSet::new() };
+        let host = preferred.iter().chain(nodes.keys()).find_map(|node| nodes[node].address.ip());
+
         let ends = service.publish.iter().filter_map(|port| {
             let published = port.leading_to(traffic.port(port.protocol)?)?;
             let ip = port.address.map(IpAddr::V4).or(host);
@@ -228,22 +218,55 @@ impl Tracer<'_> {
         self.state.private_networks().iter().find(|(_, network)| end.ip.is_some_and(|ip| network.subnet.contains(ip)))
     }
 
+    /// Returns those of a machine's addresses from which it would connect to `to`.
+    fn usable_sources<'e>(&self, sources: &'e [End], to: &End) -> Vec<&'e End> {
+        let is_ipv6 = to.ip.as_ref().is_some_and(IpAddr::is_ipv6);
+        let mut usable: Vec<_> =
+            sources.iter().filter(|from| from.ip.is_none_or(|ip| ip.is_ipv6() == is_ipv6)).collect();
+
+        // A guest prefers its address in the destination's network.
+        let network = self.network(to);
+        if usable.iter().any(|from| self.network(from) == network) {
+            usable.retain(|from| self.network(from) == network);
+        }
+        usable
+    }
+
+    /// Returns the path between two addresses.
+    fn path(&self, from: &End, to: &End, traffic: Traffic) -> Path {
+        let mut vms: Vec<_> = from.instance.iter().chain(&to.instance).map(|id| id.vm.clone()).collect();
+        if let Some((publisher, _)) = self.translation(to, traffic) {
+            vms.push(publisher.clone());
+        }
+        Path { from: from.clone(), to: to.clone(), traffic, steps: self.steps(from, to, traffic), vms }
+    }
+
+    /// Returns the verdict of each firewall and network on a path, in the order in which a packet passes them.
     fn steps(&self, from: &End, to: &End, traffic: Traffic) -> Vec<Step> {
-        let own = self.network(from).filter(|_| !self.is_host(from));
+        let guest_network = if self.is_host(from) { None } else { self.network(from) };
         if matches!(traffic, Traffic::Port(_, 53))
-            && own.is_some_and(|(_, own)| to.ip == Some(own.subnet.gateway().into()))
+            && let Some((_, network)) = guest_network
+            && to.ip == Some(network.subnet.gateway().into())
         {
             return vec![(Verdict::Allowed, "a guest always reaches the DNS server of its private network".to_owned())];
         }
+
         let own_service = from.instance.as_ref().and_then(|id| self.state.service_address(&id.vm)).map(IpAddr::V4);
         if from == to || own_service.is_some_and(|ip| to.ip == Some(ip)) {
             return vec![(Verdict::Allowed, "the guest has this address itself".to_owned())];
         }
-        let mut steps =
-            from.instance.iter().map(|id| self.check(&id.vm, Direction::Outbound, to, traffic)).collect::<Vec<_>>();
+
+        let mut steps = Vec::new();
+        if let Some(id) = &from.instance {
+            steps.push(self.check(&id.vm, Direction::Outbound, to, traffic));
+        }
+
         let translation = self.translation(to, traffic);
-        let elsewhere = translation.filter(|_| own.is_none()).and_then(|(vm, _)| self.lacks_replica(to, vm));
-        if let Some(obstacle) = self.obstacle(from, to, traffic).or(elsewhere) {
+        let missing_replica = match translation {
+            Some((vm, _)) if guest_network.is_none() => self.lacks_replica(to, vm),
+            _ => None,
+        };
+        if let Some(obstacle) = self.obstacle(from, to, traffic).or(missing_replica) {
             steps.push((Verdict::Denied, obstacle));
         } else if let Some((vm, traffic)) = translation {
             steps.push((Verdict::Allowed, format!("the host forwards it to {vm} on {traffic}")));
@@ -254,32 +277,31 @@ impl Tracer<'_> {
                 steps.push((Verdict::Allowed, format!("root needs no rule on the host of {id}")));
             }
         }
-        steps.extend([(from, Direction::Outbound), (to, Direction::Inbound)].into_iter().filter_map(
-            |(end, direction)| {
-                let vm = self.possible_owner(end, direction)?;
-                Some((
-                    Verdict::Unknown,
-                    format!("if {end} belongs to {vm}, which may use its prefix, the rules of {vm} apply"),
-                ))
-            },
-        ));
+
+        for (end, direction) in [(from, Direction::Outbound), (to, Direction::Inbound)] {
+            if let Some(vm) = self.possible_owner(end, direction) {
+                let why = format!("if {end} belongs to {vm}, which may use its prefix, the rules of {vm} apply");
+                steps.push((Verdict::Unknown, why));
+            }
+        }
         steps
     }
 
     /// Returns a VM that filters `direction`, and may have chosen this address from a declared prefix.
     fn possible_owner(&self, end: &End, direction: Direction) -> Option<&VmName> {
-        let ip = end.ip.filter(|_| end.instance.is_none() && !self.is_host(end))?;
-        let mut filtered = self
-            .resolver
-            .manifest
-            .firewalls
-            .iter()
-            .filter(|(vm, _)| self.state.firewall_rules(vm, direction).is_some());
-        Some(
-            filtered
-                .find(|(_, own)| own.addresses.iter().any(|prefix| Prefix::around(ip, prefix.length()) == *prefix))?
-                .0,
-        )
+        if end.instance.is_some() || self.is_host(end) {
+            return None;
+        }
+
+        let ip = end.ip?;
+        for (vm, firewall) in &self.resolver.manifest.firewalls {
+            if self.state.firewall_rules(vm, direction).is_some()
+                && firewall.addresses.iter().any(|prefix| Prefix::around(ip, prefix.length()) == *prefix)
+            {
+                return Some(vm);
+            }
+        }
+        None
     }
 
     /// Returns why the networks have no such path.

@@ -20,7 +20,7 @@ pub(super) fn at_level(state: &State, exit: Exit) -> Exit {
 
 /// Returns the cause that [`at_level`] drops, as text.
 pub(super) fn lost_cause(state: &State, exit: Exit) -> Option<String> {
-    exit.cause().filter(|_| !knows_causes(state)).map(|cause| cause.to_string())
+    if knows_causes(state) { None } else { exit.cause().map(|cause| cause.to_string()) }
 }
 
 /// Returns the message for an instance that has exited with `exit`.

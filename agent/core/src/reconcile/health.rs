@@ -56,7 +56,7 @@ fn running_here<'a>(
 /// Returns an instance's crash loop, unless another release has caused it.
 pub(super) fn crash_loop<'a>(id: &InstanceId, placement: &Placement, observed: &'a Observed) -> Option<&'a CrashLoop> {
     let installed = observed.vms.get(id)?.installed.as_ref()?;
-    observed.crash_loops.get(id).filter(|_| installed.is_same_release(&placement.unit))
+    if installed.is_same_release(&placement.unit) { observed.crash_loops.get(id) } else { None }
 }
 
 /// Returns the restart count to report for a placement. It never falls, although a reboot clears the host's count.

@@ -37,9 +37,15 @@ pub(super) fn checks<'a>(
     })
 }
 
+/// Returns the time after which a guest that is still starting is killed.
 fn timeout(id: &InstanceId, unit: &VmUnit, observed: &Observed) -> Option<Duration> {
+    let has_passed_check = boot_check(unit).is_some() && !has_never_passed(id, observed);
+    if has_passed_check {
+        return None;
+    }
+
     let awaits_notification = unit.notifies && (observed.booting.contains(id) || observed.unnotified.contains(id));
-    unit.start_timeout(awaits_notification).filter(|_| has_never_passed(id, observed) || boot_check(unit).is_none())
+    unit.start_timeout(awaits_notification)
 }
 
 fn has_never_passed(id: &InstanceId, observed: &Observed) -> bool {

@@ -3,6 +3,7 @@ use blixard_model::manifest::{DiskLimits, UpdatePolicy, VmSpec};
 use blixard_model::types::{Generation, NodeEpoch, RestartPolicy};
 use blixard_model::unit::{ExitRecord, VmUnit};
 
+use super::reports::DISK_FULL;
 use super::*;
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, id, vm};

@@ -133,6 +133,7 @@ impl Pass {
         if !state.absent().is_empty() || state.shutdown().is_some() {
             *self = Self::finished();
         }
+
         let mut decisions = Vec::new();
         if !self.is_finished() {
             decisions = placing::place_arrivals(state, &mut self.arrived);
@@ -141,15 +142,18 @@ impl Pass {
                 return decisions;
             }
         }
+
         self.sweep.late_hosts.update(state, self.clock);
         self.sweep.unfit_standbys.prune(state);
         let last_stage = if self.sweep.is_needed(state) { Stage::Sweep { has_begun: false } } else { Stage::Done };
+
         if let Stage::Unsettled(cursor) = &self.stage {
             if *cursor == Cursor::Rollouts(None) {
                 decisions = floating::decide(state);
             }
             let mut cursor = if is_settled(state, self.clock) { Cursor::Done } else { cursor.clone() };
             decisions.extend(self.decide_unsettled(state, &mut cursor, budget));
+
             let reserves = state.settings().scheduling.reserve_failover_capacity;
             self.stage = match cursor {
                 Cursor::Done if reserves && state.unplaced_instances(None).next().is_some() => {
@@ -159,6 +163,7 @@ impl Pass {
                 cursor => Stage::Unsettled(cursor),
             };
         }
+
         if let Stage::Reserve(reserve) = &mut self.stage
             && decisions.is_empty()
         {
@@ -167,10 +172,12 @@ impl Pass {
                 self.stage = last_stage;
             }
         }
+
         if matches!(self.stage, Stage::Sweep { .. }) && decisions.is_empty() {
             decisions.extend(self.sweep.decide(&mut search(state, &self.nominated), self.clock, budget));
             self.stage = if self.sweep.is_finished { Stage::Done } else { Stage::Sweep { has_begun: true } };
         }
+
         drop_shared_runners(state, &mut decisions);
         decisions
     }
@@ -201,6 +208,7 @@ impl Pass {
         let state = slice.search.state;
         let clock = self.clock;
         let Slice { search, rollouts, stops, decisions, is_over } = slice;
+
         match cursor {
             Cursor::Rollouts(after) => {
                 let Some((vm, rollout)) = state.next_rollout(after.as_ref()) else {
@@ -212,29 +220,28 @@ impl Pass {
                 decisions.extend(rollouts.next(&search.capacity, vm, rollout).ok());
                 Cursor::Rollouts(Some(vm.clone()))
             }
-            Cursor::Changed(after) => match state.outdated_instances(after.as_ref()).next() {
-                Some(id) => {
-                    decisions.extend(stops.change(search, &mut self.drained, id));
-                    Cursor::Changed(Some(id.clone()))
-                }
-                None => Cursor::FailedStarts(None),
-            },
-            Cursor::FailedStarts(after) => match state.failed_starts(after.as_ref()).next() {
-                Some(id) => {
-                    decisions.extend(failed_starts::decide(search, id, clock));
-                    Cursor::FailedStarts(Some(id.clone()))
-                }
-                None if spread::is_due(state, clock) => Cursor::Provisional(None),
-                None => Cursor::Moved,
-            },
+            Cursor::Changed(after) => {
+                let Some(id) = state.outdated_instances(after.as_ref()).next() else {
+                    return Cursor::FailedStarts(None);
+                };
+                decisions.extend(stops.change(search, &mut self.drained, id));
+                Cursor::Changed(Some(id.clone()))
+            }
+            Cursor::FailedStarts(after) => {
+                let Some(id) = state.failed_starts(after.as_ref()).next() else {
+                    return if spread::is_due(state, clock) { Cursor::Provisional(None) } else { Cursor::Moved };
+                };
+                decisions.extend(failed_starts::decide(search, id, clock));
+                Cursor::FailedStarts(Some(id.clone()))
+            }
             Cursor::Provisional(after) => {
-                state.provisional_instances(after.as_ref()).next().map_or(Cursor::Moved, |id| {
-                    decisions.extend(stops.spread(search, id));
-                    Cursor::Provisional(Some(id.clone()))
-                })
+                let Some(id) = state.provisional_instances(after.as_ref()).next() else { return Cursor::Moved };
+                decisions.extend(stops.spread(search, id));
+                Cursor::Provisional(Some(id.clone()))
             }
             Cursor::Moved => {
-                // Searches for moves have reserved capacity for the unplaced instances, which are next.
+                // Searches for moves have reserved capacity for the unplaced instances, which are next. Their placement
+                // therefore needs a new search, in this slice or in the next.
                 *is_over = search.has_reserved() && !decisions.is_empty();
                 if search.has_reserved() && !*is_over {
                     *search = self::search(state, &self.nominated);
@@ -243,33 +250,36 @@ impl Pass {
             }
             Cursor::Unplaced(after) => self.place_next(slice, after.as_ref()),
             Cursor::Standbys(after) => {
-                state.unsettled_standbys(after.as_ref()).next().map_or(Cursor::Migrations(None), |id| {
-                    decisions.extend(stops.standby(search, id));
-                    Cursor::Standbys(Some(id.clone()))
-                })
+                let Some(id) = state.unsettled_standbys(after.as_ref()).next() else { return Cursor::Migrations(None) };
+                decisions.extend(stops.standby(search, id));
+                Cursor::Standbys(Some(id.clone()))
             }
             Cursor::Migrations(after) => {
-                state.migrating_instances(after.as_ref()).next().map_or(Cursor::Held(None), |id| {
-                    decisions.extend(migrations::decide(search, id, clock, self.jobs.as_deref()));
-                    Cursor::Migrations(Some(id.clone()))
-                })
+                let Some(id) = state.migrating_instances(after.as_ref()).next() else { return Cursor::Held(None) };
+                decisions.extend(migrations::decide(search, id, clock, self.jobs.as_deref()));
+                Cursor::Migrations(Some(id.clone()))
             }
-            Cursor::Held(after) => state.held_instances(after.as_ref()).next().map_or(Cursor::Due, |id| {
-                let after = state.rules(&id.vm).into_iter().flat_map(|rules| &rules.after);
-                search.examined += after.map(|vm| 1 + state.scheduling_surcharge(vm)).sum::<usize>();
+            Cursor::Held(after) => {
+                let Some(id) = state.held_instances(after.as_ref()).next() else { return Cursor::Due };
+                let awaited = state.rules(&id.vm).into_iter().flat_map(|rules| &rules.after);
+                search.examined += awaited.map(|vm| 1 + state.scheduling_surcharge(vm)).sum::<usize>();
                 decisions.extend(start_order::decide(state, id, clock));
                 Cursor::Held(Some(id.clone()))
-            }),
+            }
             Cursor::Due => {
                 decisions.extend(due_tasks(state, clock.now).take(SLICE_BUDGET));
                 Cursor::Tasks(None)
             }
-            Cursor::Tasks(after) => state.pending_tasks(*after).next().map_or(Cursor::Done, |task| {
+            Cursor::Tasks(after) => {
+                let Some(task) = state.pending_tasks(*after).next() else { return Cursor::Done };
                 let known = state.tasks().get(&task).expect("a queued task exists");
-                let node = state.is_task_eligible(task, clock.now).then(|| search.for_task(&known.spec)).flatten();
-                decisions.extend(node.map(|node| Command::PlaceTask { task, node }));
+                if state.is_task_eligible(task, clock.now)
+                    && let Some(node) = search.for_task(&known.spec)
+                {
+                    decisions.push(Command::PlaceTask { task, node });
+                }
                 Cursor::Tasks(Some(task))
-            }),
+            }
             Cursor::Done => Cursor::Done,
         }
     }
@@ -343,8 +353,13 @@ fn drop_shared_runners(state: &State, decisions: &mut Vec<Command>) {
     let mut placed = BTreeSet::new();
     decisions.retain(|decision| {
         let Command::Place { instance, .. } = decision else { return true };
-        let rollout = state.rollout(&instance.vm).filter(|_| state.uses_previous_spec(instance));
-        let runner = rollout.and_then(|rollout| rollout.last_good.runners.get(usize::from(instance.replica)));
-        runner.is_none_or(|runner| placed.insert(runner))
+        if let Some(rollout) = state.rollout(&instance.vm)
+            && state.uses_previous_spec(instance)
+            && let Some(runner) = rollout.last_good.runners.get(usize::from(instance.replica))
+        {
+            placed.insert(runner)
+        } else {
+            true
+        }
     });
 }

@@ -207,14 +207,17 @@ impl Run<'_> {
             if state.nodes()[&node].leaving {
                 continue;
             }
+
             let current = state.rolling_reboot().and_then(|reboots| reboots.current);
             if current.is_some_and(|current| current != node) {
                 // The plan says what that host waits for, and continues as if an operator had skipped it.
                 self.future.execute(Command::HaltReboots { why: None });
             }
+
             let begin = Command::BeginReboots { nodes: nodes[position..].iter().copied().collect() };
             self.future.request(begin.clone())?;
-            match self.empty(node, if current == Some(node) { begin } else { Command::RebootNode { node } }) {
+            let command = if current == Some(node) { begin } else { Command::RebootNode { node } };
+            match self.empty(node, command) {
                 Err(ForecastError::TooLong) if position > 0 => {
                     self.unplanned = nodes[position..].to_vec();
                     return Ok(());
@@ -224,12 +227,13 @@ impl Run<'_> {
             if self.future.state.placed_on(node).next().is_some() {
                 continue;
             }
+
             let boot = Hash::of(&self.future.index.to_be_bytes());
             self.future.register(node, |known, _| *known = boot);
             if self.future.state.nodes()[&node].has_fence() {
                 self.future.arm(node);
             }
-            // If the limit is reached here, the next host finds that too.
+            // If the work limit is reached here, the drain of the next host reaches it too, and handles the error.
             _ = self.future.run(&IDLE_STEPS_MS[..1]);
         }
         Ok(())
@@ -238,27 +242,24 @@ impl Run<'_> {
     /// Starts the drain of `node` with `command`, and runs until the node is empty or nothing more can leave it.
     fn empty(&mut self, node: NodeId, command: Command) -> Result<(), ForecastError> {
         let before = self.instances_on(node);
-        let state = &self.future.state;
-        let arriving = state.instances_in_transit().filter_map(|id| {
-            let instance = &state.instances()[id];
-            let from = instance.placement.as_ref()?.node;
-            (instance.next_node() == Some(node) && from != node).then(|| (id.clone(), from))
-        });
-        let arriving: Vec<_> = arriving.collect();
-        let scope = (!matches!(self.drain.kind, DrainKind::Reboot(_))).then_some(node);
+        let arriving = arriving_instances(&self.future.state, node);
+
         // The guests of an unreachable host fail over, or may be gone by the time that it returns.
-        let is_reachable = state.is_alive(node);
+        let is_reachable = self.future.state.is_alive(node);
         let mode = if is_reachable { self.drain.live } else { LiveMode::Never };
         self.future.history = History::default();
         if !is_reachable {
             self.future.run(&[])?;
         }
         self.future.execute(Command::SetNodeAlive { node, alive: true });
+
+        let scope = if matches!(self.drain.kind, DrainKind::Reboot(_)) { None } else { Some(node) };
         self.future.require(command)?;
         if self.drain.volumes == DrainedVolumes::Move {
             self.future.request(Command::DrainVolumes { node: scope })?;
         }
         self.future.execute(Command::DrainLive { node: scope, mode });
+
         let mut shortfalls = BTreeMap::new();
         loop {
             self.future.execute(Command::AcceptDowntime { node: scope, downtime: downtime(&self.down) });
@@ -304,21 +305,28 @@ impl Run<'_> {
     /// Returns the instances that run on `node` and should keep running.
     fn instances_on(&self, node: NodeId) -> Vec<(InstanceId, Before)> {
         let state = &self.future.state;
-        let before = |id: &InstanceId| {
-            // A dead host has carried out no stop, such as that for a restart.
+        let mut instances = Vec::new();
+        for id in state.placed_on(node) {
+            // A dead host has carried out no stop, such as that for a restart. So its stopping instances count too.
             let placement = match self.drain.kind {
-                DrainKind::ConfirmDead(_) => state.instances().get(id)?.placement.as_deref(),
+                DrainKind::ConfirmDead(_) => state.placement(id),
                 _ => state.running_placement(id),
             };
-            let placement = placement.filter(|placed| state.is_desired(id) && !placed.is_finished())?;
-            let copy = state.failover_standby(id).filter(|_| state.has_current_copy(id)).map(|standby| standby.node);
-            let has_volumes = state.volumes_on(id).is_some();
-            Some((
-                id.clone(),
-                Before { placement: placement.clone(), has_volumes, copy, not_live: blocked_reason(state, id) },
-            ))
-        };
-        state.placed_on(node).filter_map(before).collect()
+            let Some(placement) = placement else { continue };
+            if !state.is_desired(id) || placement.is_finished() {
+                continue;
+            }
+
+            let standby = state.failover_standby(id).map(|standby| standby.node);
+            let before = Before {
+                placement: placement.clone(),
+                has_volumes: state.volumes_on(id).is_some(),
+                copy: if state.has_current_copy(id) { standby } else { None },
+                not_live: blocked_reason(state, id),
+            };
+            instances.push((id.clone(), before));
+        }
+        instances
     }
 
     /// Records what has become of the instances of `node`, and of those that they have preempted.
@@ -395,6 +403,21 @@ impl Run<'_> {
             }),
         }
     }
+}
+
+/// Returns the instances that are leaving another node for `node`, each with that other node.
+fn arriving_instances(state: &State, node: NodeId) -> Vec<(InstanceId, NodeId)> {
+    let mut arriving = Vec::new();
+    for id in state.instances_in_transit() {
+        let instance = &state.instances()[id];
+        if let Some(placement) = &instance.placement
+            && placement.node != node
+            && instance.next_node() == Some(node)
+        {
+            arriving.push((id.clone(), placement.node));
+        }
+    }
+    arriving
 }
 
 fn outcome_without_node(state: &State, id: &InstanceId) -> DrainOutcome {

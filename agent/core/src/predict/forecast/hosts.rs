@@ -66,10 +66,12 @@ fn new_volumes(state: &State, node: NodeId) -> Option<Command> {
 fn copy_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> {
     let instance = state.instances().get(id)?;
     let report = |attempt, report| Some(Command::ReportCopy { node, instance: id.clone(), attempt, report });
+
     let is_primary = instance.volumes_on() == Some(node);
-    if let Some(attempt) = instance.incoming_copy().filter(|_| is_primary) {
+    if is_primary && let Some(attempt) = instance.incoming_copy() {
         return report(attempt, CopyReport::Installed);
     }
+
     let standby = if is_primary { instance.standby() } else { instance.standby_on(node) }?;
     let is_placed = instance.placement.is_some();
     let is_disk_full = state.nodes()[&node].info.as_ref().is_some_and(|info| info.is_disk_full);

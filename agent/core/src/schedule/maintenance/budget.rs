@@ -60,7 +60,10 @@ fn has_run_for(state: &State, placement: &Placement, least_ms: u64, clock: Clock
 
 /// Returns the spec whose runner a placement has: during a rollout, that may be the previous one.
 fn running_spec<'a>(state: &'a State, id: &InstanceId, placement: &Placement, declared: &'a VmSpec) -> &'a VmSpec {
-    state.rollout(&id.vm).filter(|_| !placement.has_runner_of(declared)).map_or(declared, |rollout| &rollout.last_good)
+    match state.rollout(&id.vm) {
+        Some(rollout) if !placement.has_runner_of(declared) => &rollout.last_good,
+        _ => declared,
+    }
 }
 
 /// Why the budget does not allow a stop.
@@ -113,28 +116,34 @@ impl<'a> Budget<'a> {
         if self.is_unlimited {
             return Ok(());
         }
+
         let state = self.state;
         let tally = self.tally(&id.vm);
-        if !tally.ready.contains(&id.replica) && !tally.warming_up.contains(&id.replica) {
+        let is_ready = tally.ready.contains(&id.replica);
+        let is_warming_up = tally.warming_up.contains(&id.replica);
+        if !is_ready && !is_warming_up {
             return Ok(());
         }
-        let others = |replicas: &BTreeSet<u16>| replicas.len() - usize::from(replicas.contains(&id.replica));
-        let ready = others(&tally.ready);
-        if ready >= tally.min_available {
+
+        let others_ready = tally.ready.len() - usize::from(is_ready);
+        if others_ready >= tally.min_available {
             return Ok(());
         }
+
+        // A drain with accepted downtime may make `minAvailable` unattainable, and must not wait for it forever.
         let node = state.instances().get(id).and_then(node_of).expect("a replica that is up is placed");
         let attainable = *tally.attainable.entry(node).or_insert_with(|| attainable(state, &id.vm, node));
         let min_available = tally.min_available.min(attainable);
-        let is_temporary = ready + others(&tally.warming_up) >= min_available;
-        let awaited = if is_temporary { &tally.warming_up } else { &tally.down };
-        match awaited.iter().find(|replica| **replica != id.replica).filter(|_| ready < min_available) {
-            Some(&replica) => {
-                let awaited = InstanceId { vm: id.vm.clone(), replica };
-                Err(Shortfall { ready, min_available, awaited, is_temporary })
-            }
-            None => Ok(()),
+        if others_ready >= min_available {
+            return Ok(());
         }
+
+        let others_warming_up = tally.warming_up.len() - usize::from(is_warming_up);
+        let is_temporary = others_ready + others_warming_up >= min_available;
+        let unready = if is_temporary { &tally.warming_up } else { &tally.down };
+        let Some(&replica) = unready.iter().find(|replica| **replica != id.replica) else { return Ok(()) };
+        let awaited = InstanceId { vm: id.vm.clone(), replica };
+        Err(Shortfall { ready: others_ready, min_available, awaited, is_temporary })
     }
 
     /// Like [`Self::check`], and counts the instance as stopped if it may be.

@@ -53,46 +53,58 @@ pub(crate) fn next_eviction(
     clock: Clock,
 ) -> Option<Command> {
     let state = search.state;
-    let placed = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?)));
-    let mut placed: Vec<_> = placed.collect();
-    // An instance that has just moved must be allowed to start before a VM of its `after` list stops.
-    let is_about_to_start = |id| start_order::decide(state, id, clock).is_some();
-    if placed.iter().any(|(_, placement)| placement.stopping) || state.held_instances(None).any(is_about_to_start) {
+    let mut placed: Vec<_> = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?))).collect();
+    if placed.iter().any(|(_, placement)| placement.stopping) {
         return None;
     }
+
+    // An instance that has just moved must be allowed to start before a VM of its `after` list stops.
+    if state.held_instances(None).any(|id| start_order::decide(state, id, clock).is_some()) {
+        return None;
+    }
+
     placed.sort_by_cached_key(|(id, placement)| {
         let priority = Reverse((state.priority_of(&id.vm), placement.request.memory_mib));
         let awaits_anchor = awaited_anchor(state, id, node).is_some();
         let follows_now = !awaits_anchor && anchors(state, &id.vm).next().is_some();
         (awaits_anchor, !budget.is_down(id), state.accepts_downtime(node, &id.vm), !follows_now, priority)
     });
-    let mut chosen = None;
-    let mut keeps_room = false;
+
+    let (id, placement, eviction) = choose_eviction(search, budget, placed, clock)?;
+    match eviction {
+        Eviction::Migrate(to) => Some(migrations::start(search, id, placement, to)),
+        Eviction::Stop(to) => {
+            budget.take(id).ok()?;
+            Some(stop_for(state, id, placement, to))
+        }
+    }
+}
+
+/// Returns the first of the `placed` instances that may leave now, and how it leaves.
+fn choose_eviction<'a>(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    placed: Vec<(&'a InstanceId, &'a Placement)>,
+    clock: Clock,
+) -> Option<(&'a InstanceId, &'a Placement, Eviction)> {
+    let mut last_resort = None;
+    let mut is_room_kept = false;
     for (id, placement) in placed {
         match check(search, budget, id, placement, clock) {
             // An instance that stays down would use up the budget, or take the room, of those that can move.
             Ok(Eviction::Stop(None)) if !budget.is_down(id) => {
-                chosen = chosen.or((!keeps_room).then_some((id, placement, Eviction::Stop(None))));
+                last_resort.get_or_insert((id, placement, Eviction::Stop(None)));
             }
-            Ok(eviction) => {
-                chosen = Some((id, placement, eviction));
-                break;
-            }
+            Ok(eviction) => return Some((id, placement, eviction)),
             // Those that overtake an instance must not take its room, or the outcome would depend on the guests' speed.
-            Err(wait) if is_brief(state, id, &wait, clock) => {
-                if search.is_selected(id) || search.for_leaving(id).is_some() {
-                    keeps_room = true;
-                    chosen = None;
-                }
+            Err(wait) if is_brief(search.state, id, &wait, clock) => {
+                is_room_kept |= search.is_selected(id) || search.for_leaving(id).is_some();
             }
             Err(_) => {}
         }
     }
-    let (id, placement, eviction) = chosen?;
-    match eviction {
-        Eviction::Migrate(to) => Some(migrations::start(search, id, placement, to)),
-        Eviction::Stop(to) => budget.take(id).ok().map(|()| stop_for(state, id, placement, to)),
-    }
+
+    if is_room_kept { None } else { last_resort }
 }
 
 /// Returns whether an instance waits only for the migration of another, or for one that is starting.
@@ -156,6 +168,7 @@ fn awaited_anchor<'a>(state: &'a State, id: &InstanceId, node: NodeId) -> Option
         .find(|anchor| !state.runs_everywhere(anchor) && desired_instances(state, anchor).any(is_unsettled))
 }
 
+/// Checks whether an instance may stop now. Returns the node that is reserved for it, if it gets one.
 fn check_stop(
     search: &mut Search<'_>,
     budget: &mut Budget<'_>,
@@ -167,16 +180,19 @@ fn check_stop(
     if placement.is_finished() {
         return Ok(None);
     }
+
     let state = search.state;
     let is_accepted = state.accepts_downtime(placement.node, &id.vm);
     let is_spared = !is_accepted && !placement.is_held && !state.runs_everywhere(&id.vm);
-    if let Some(vm) = start_order::unready_vm(state, id, placement.node, clock).filter(|_| is_spared) {
+    if is_spared && let Some(vm) = start_order::unready_vm(state, id, placement.node, clock) {
         return Err(DrainWait::StartOrder(vm.clone()));
     }
+
     let to = search.for_leaving(id);
     if to.is_some() || state.runs_everywhere(&id.vm) {
         return Ok(to);
     }
+
     // A shutdown accepts all downtime, but has a timeout of its own.
     let is_announced = is_accepted && *state.accepted_downtime(Some(placement.node)) != Downtime::All;
     if !is_announced && awaits_copy(search, id, placement) {

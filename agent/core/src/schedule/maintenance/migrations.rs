@@ -106,7 +106,8 @@ pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
     if state.is_migrating(id) {
         return Departure::Wait(DrainWait::Migration);
     }
-    // A host that is shutting down stops the instance in any case.
+
+    // A host that is shutting down stops the instance in any case, so it cannot insist on a live migration.
     let is_shutdown = *state.accepted_downtime(Some(placement.node)) == Downtime::All;
     let insists = match live_mode(state, id, state.drain_live_mode(placement.node)) {
         LiveMode::Never => return Departure::Restart,
@@ -118,12 +119,14 @@ pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
         reason if insists => Departure::Wait(DrainWait::NotLive(reason)),
         _ => Departure::Restart,
     };
+
     if is_about_to_report(state, id, placement, clock) {
         return Departure::Wait(DrainWait::Migration);
     }
     if let Some(reason) = blocked_reason(state, id) {
         return blocked(reason);
     }
+
     if let Some(Outcome::Failed { failure, count: count @ 1.., at }) = state.last_migration(id) {
         let is_waiting = clock.elapsed_ms(*at) < (u64::from(*count) * RETRY_DELAY_MS).min(MAX_RETRY_DELAY_MS);
         if failure.is_permanent() || (*count >= MAX_FAILURES && (is_waiting || !insists)) {
@@ -132,9 +135,11 @@ pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
             return Departure::Wait(DrainWait::Migration);
         }
     }
+
     if is_busy(search, placement.node) {
         return Departure::Wait(DrainWait::Migration);
     }
+
     let copy = state.standby(id).map(|standby| standby.copy);
     if placement.request.disk_mib > 0 && copy != Some(CopyState::InSync) {
         let is_copied = copy.is_some() || state.desired_spec(id).is_some_and(|spec| moves_for_drain(state, id, &spec));
@@ -145,6 +150,7 @@ pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
             _ => Departure::Wait(DrainWait::Copy),
         };
     }
+
     match search.for_migration(id, placement) {
         Ok(node) if is_busy(search, node) => {
             search.expect_on(id, node);

@@ -52,30 +52,43 @@ pub fn wait(state: &State, lagging: &[NodeId], clock: Clock) -> Option<RebootWai
     step(state, None, |server| is_working_server(state, lagging, server), clock)?.err()
 }
 
+/// Returns the next decision of the rolling reboot, or what it is waiting for. Returns `None` if it is not active.
 fn step(
     state: &State,
     leader: Option<NodeId>,
     is_caught_up: impl Fn(NodeId) -> bool,
     clock: Clock,
 ) -> Option<Result<Command, RebootWait>> {
-    let reboots = state.rolling_reboot().filter(|reboots| reboots.halted.is_none() && state.shutdown().is_none())?;
+    let reboots = state.rolling_reboot()?;
+    if reboots.halted.is_some() || state.shutdown().is_some() {
+        return None;
+    }
+
     let elapsed_ms = clock.elapsed_ms(reboots.since);
     if let Some(node) = reboots.current {
         return Some(follow(state, node, is_caught_up, elapsed_ms));
     }
-    let is_missing = |server: &NodeId| !is_up(state, *server) || !is_caught_up(*server);
-    if let Some(server) = state.servers().map(|(id, _)| *id).find(is_missing) {
-        return Some(Err(RebootWait::Server(server)));
+
+    for (&server, _) in state.servers() {
+        if !is_up(state, server) || !is_caught_up(server) {
+            return Some(Err(RebootWait::Server(server)));
+        }
     }
-    if let Some(id) = (elapsed_ms < VM_START_TIMEOUT_MS).then(|| unready_instance(state, clock)).flatten() {
+    if elapsed_ms < VM_START_TIMEOUT_MS
+        && let Some(id) = unready_instance(state, clock)
+    {
         return Some(Err(RebootWait::Instance(id.clone())));
     }
-    if let Some(node) = (elapsed_ms < LEASE_TIMEOUT_MS).then(|| node_without_lease(state)).flatten() {
+    if elapsed_ms < LEASE_TIMEOUT_MS
+        && let Some(node) = node_without_lease(state)
+    {
         return Some(Err(RebootWait::Boot(node)));
     }
+
+    // Hosts that are being removed go last. Before them come the unreachable ones, and before those the leader.
     let is_leaving = |node: NodeId| state.nodes().get(&node).is_some_and(|member| member.leaving);
-    let order = |node: &NodeId| (is_leaving(*node), !state.is_alive(*node), Some(*node) == leader, *node);
-    let node = reboots.pending.iter().copied().min_by_key(order)?;
+    let pending = reboots.pending.iter().copied();
+    let node = pending.min_by_key(|&node| (is_leaving(node), !state.is_alive(node), Some(node) == leader, node))?;
     Some(if is_leaving(node) { Err(RebootWait::Removal(node)) } else { Ok(Command::RebootNode { node }) })
 }
 

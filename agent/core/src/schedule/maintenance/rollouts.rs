@@ -75,6 +75,21 @@ struct Remaining<'a> {
     is_proven: bool,
 }
 
+/// The state of one replica in its rollout.
+enum Progress {
+    /// It may be selected.
+    Pending,
+    /// It is selected, and on its way to becoming ready.
+    Active,
+    /// It has become ready with the target spec.
+    Ready,
+    /// This step can be taken for it at once.
+    Due(RolloutStep),
+    Stalled(RolloutWait),
+    /// It was unplaced before its update and still is, so the rollout does not wait for it.
+    Skipped,
+}
+
 impl<'a> Rollouts<'a> {
     pub fn new(state: &'a State, clock: Clock, jobs: Option<Vec<JobProgress>>) -> Self {
         Self { state, clock, jobs, per_host: state.settings().updates_per_host.0.into(), nodes: BTreeMap::new() }
@@ -88,61 +103,82 @@ impl<'a> Rollouts<'a> {
         let Some(vm) = state.vm(name).filter(|vm| vm.running) else {
             return if is_on_probation { step(RolloutStep::End) } else { Err(RolloutWait::VmStopped) };
         };
-        let declared = || {
-            state
-                .instances_of(name)
-                .filter(|(id, _)| usize::from(id.replica) < vm.spec.runners.len() && !state.is_spare(id))
-        };
+
         if rollout.phase != RolloutPhase::RollingBack {
-            for (id, instance) in declared() {
+            for (id, instance) in declared_replicas(state, name, &vm.spec) {
                 if let Some(why) = self.failure(capacity, id, instance, &vm.spec, rollout.phase) {
                     return step(RolloutStep::Fail { replica: id.replica, why });
                 }
             }
         }
+
         if is_on_probation {
-            let is_open = declared().any(|(_, instance)| self.is_on_probation(instance, &vm.spec));
+            let mut replicas = declared_replicas(state, name, &vm.spec);
+            let is_open = replicas.any(|(_, instance)| self.is_on_probation(instance, &vm.spec));
             return if is_open { Err(RolloutWait::Probation) } else { step(RolloutStep::End) };
         }
+
         // This budget only selects replicas. The scheduler checks again when it stops one.
         let mut budget = Budget::new(state, self.clock);
         let mut remaining = Remaining { is_proven: rollout.phase == RolloutPhase::RollingBack, ..Remaining::default() };
-        for (id, instance) in declared() {
-            let target = rollout.target_of(&vm.spec, id.replica);
-            let placement = instance.placement.as_deref();
+        for (id, instance) in declared_replicas(state, name, &vm.spec) {
             if state.is_withheld(id) {
-                let Some(placement) = placement.filter(|placement| !placement.stopping) else { continue };
+                let Some(placement) = instance.placement.as_deref().filter(|placed| !placed.stopping) else { continue };
                 match budget.check(id) {
                     Ok(()) => return Ok(stop_for(state, id, placement, None)),
                     Err(shortfall) => remaining.stalled = Some(RolloutWait::Budget(id.clone(), shortfall)),
                 }
                 continue;
             }
-            match instance.replica_phase() {
-                ReplicaPhase::Ready { .. } => remaining.is_proven = true,
-                ReplicaPhase::Updating(_) if self.is_ready(capacity, id, instance, &vm.spec, target) => {
-                    return step(RolloutStep::Ready(id.replica));
-                }
-                // The replica was already unplaced before its update, so the rollout does not wait for it.
-                ReplicaPhase::Updating(start) if !start.was_placed && self.is_unplaced_for_long(instance, start) => {}
-                ReplicaPhase::Updating(start) => match self.stall(&mut budget, id, instance, target, start) {
-                    Some(wait) => remaining.stalled = Some(wait),
-                    None => remaining.active = Some(id),
-                },
-                // A replica that already matches the target needs no restart.
-                _ if placement.is_some_and(|placement| placement.matches_spec(id, target)) => {
-                    return step(RolloutStep::Update(id.replica));
-                }
-                _ => match placement.filter(|placement| !self.can_update_on_its_host(placement)) {
-                    Some(placement) => remaining.stalled = Some(RolloutWait::Host(id.clone(), placement.node)),
-                    None => match state.uncompared_runner(id) {
-                        Some(runner) => remaining.stalled = Some(RolloutWait::Comparison(id.clone(), runner)),
-                        None => remaining.pending.push((id, placement)),
-                    },
-                },
+
+            let target = rollout.target_of(&vm.spec, id.replica);
+            match self.progress(capacity, &mut budget, id, instance, &vm.spec, target) {
+                Progress::Due(due) => return step(due),
+                Progress::Ready => remaining.is_proven = true,
+                Progress::Active => remaining.active = Some(id),
+                Progress::Stalled(wait) => remaining.stalled = Some(wait),
+                Progress::Pending => remaining.pending.push((id, instance.placement.as_deref())),
+                Progress::Skipped => {}
             }
         }
+
         self.select(&mut budget, remaining).and_then(step)
+    }
+
+    /// Returns how far a replica has come on its way to the `target` spec.
+    fn progress(
+        &self,
+        capacity: &Capacity,
+        budget: &mut Budget<'_>,
+        id: &InstanceId,
+        instance: &Instance,
+        declared: &VmSpec,
+        target: &VmSpec,
+    ) -> Progress {
+        match instance.replica_phase() {
+            ReplicaPhase::Ready { .. } => Progress::Ready,
+            ReplicaPhase::Updating(_) if self.is_ready(capacity, id, instance, declared, target) => {
+                Progress::Due(RolloutStep::Ready(id.replica))
+            }
+            ReplicaPhase::Updating(start) if !start.was_placed && self.is_unplaced_for_long(instance, start) => {
+                Progress::Skipped
+            }
+            ReplicaPhase::Updating(start) => match self.stall(budget, id, instance, target, start) {
+                Some(wait) => Progress::Stalled(wait),
+                None => Progress::Active,
+            },
+            ReplicaPhase::Pending | ReplicaPhase::PendingNoRollback => match instance.placement.as_deref() {
+                // A replica that already matches the target needs no restart.
+                Some(placement) if placement.matches_spec(id, target) => Progress::Due(RolloutStep::Update(id.replica)),
+                Some(placement) if !self.can_update_on_its_host(placement) => {
+                    Progress::Stalled(RolloutWait::Host(id.clone(), placement.node))
+                }
+                _ => match self.state.uncompared_runner(id) {
+                    Some(runner) => Progress::Stalled(RolloutWait::Comparison(id.clone(), runner)),
+                    None => Progress::Pending,
+                },
+            },
+        }
     }
 
     /// Returns the step that selects the next replica, or that ends the rollout.
@@ -232,4 +268,14 @@ impl<'a> Rollouts<'a> {
         placement.matches_spec(id, target)
             && (has_finished || readiness(self.state, id, declared, self.clock) == Readiness::Ready)
     }
+}
+
+/// Returns the replicas of a VM that `spec` declares, apart from spare ones.
+fn declared_replicas<'a>(
+    state: &'a State,
+    name: &VmName,
+    spec: &VmSpec,
+) -> impl Iterator<Item = (&'a InstanceId, &'a Instance)> + use<'a> {
+    let replicas = spec.runners.len();
+    state.instances_of(name).filter(move |(id, _)| usize::from(id.replica) < replicas && !state.is_spare(id))
 }

@@ -43,21 +43,28 @@ impl<'a> Stops<'a> {
         let placement = instance.placement.as_ref()?;
         let node = placement.node;
         let unplace = stop_for(state, id, placement, None);
+
         if state.is_evacuating(node) {
             if !state.is_alive(node) {
                 return state.has_outlived_its_epoch(placement).then_some(unplace);
             }
-            return drained.insert(node).then(|| drains::next_eviction(search, &mut self.budget, node, self.clock))?;
+            if !drained.insert(node) {
+                return None;
+            }
+            return drains::next_eviction(search, &mut self.budget, node, self.clock);
         }
+
         if state.migration(id).is_some() {
             return None;
         }
+
         if instance.should_move_for_crash_loop()
             && state.is_alive(node)
             && let Some(to) = self.take_target(search, id)
         {
             return Some(stop_for(state, id, placement, Some(to)));
         }
+
         search.examined += state.scheduling_surcharge(&id.vm);
         let spec = state.desired_spec(id)?;
         match search.capacity.change(state, id, placement, &spec)? {
@@ -126,7 +133,9 @@ impl<'a> Stops<'a> {
     /// Returns another node that can run the instance, if the budget allows a stop. Both are then reserved.
     fn take_target(&mut self, search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
         self.budget.check(id).ok()?;
-        search.for_leaving(id).filter(|_| self.budget.take(id).is_ok())
+        let target = search.for_leaving(id)?;
+        self.budget.take(id).ok()?;
+        Some(target)
     }
 
     /// Returns whether an instance should stop because instances that exchange their runners wait for each other.
@@ -134,14 +143,17 @@ impl<'a> Stops<'a> {
     /// The first instance of the cycle stops, and stays down until all the others have restarted. So the budget must
     /// allow all of these stops.
     fn breaks_runner_cycle(&mut self, state: &State, id: &InstanceId) -> bool {
-        let mut cycle = vec![id.clone()];
-        while let Some(waiting) = cycle.last().filter(|waiting| *waiting >= id && cycle.len() <= MAX_RUNNER_CYCLE) {
-            let spec = state.desired_spec(waiting).filter(|_| state.is_outdated(waiting));
-            match spec.and_then(|spec| state.runner_user(waiting, &spec)) {
-                Some(user) if user == *id => return self.budget.take_all(&cycle),
-                Some(user) => cycle.push(user),
-                None => break,
+        let mut cycle = Vec::new();
+        let mut waiting = id.clone();
+        while waiting >= *id && cycle.len() < MAX_RUNNER_CYCLE && state.is_outdated(&waiting) {
+            let Some(spec) = state.desired_spec(&waiting) else { break };
+            let Some(user) = state.runner_user(&waiting, &spec) else { break };
+
+            cycle.push(waiting);
+            if user == *id {
+                return self.budget.take_all(&cycle);
             }
+            waiting = user;
         }
         false
     }

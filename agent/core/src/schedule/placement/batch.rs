@@ -22,7 +22,7 @@ use super::neighbours::{Neighbours, Role, anchors};
 use super::placing;
 use super::unfit::Request;
 use crate::schedule::Clock;
-use crate::state::QueueOrder;
+use crate::state::{QueueOrder, State};
 
 /// Maximum cost of examining each waiting instance once, in units of the scheduler's budget.
 pub(crate) const MAX_COST: usize = 1000;
@@ -45,6 +45,13 @@ struct Placeable<'a> {
     nodes: Vec<NodeId>,
 }
 
+impl Placeable<'_> {
+    /// Returns the node that the instance last ran on, if it could run there again.
+    fn feasible_last_node(&self, state: &State) -> Option<NodeId> {
+        state.instances()[&self.waiting.id].transit().from.filter(|node| self.nodes.contains(node))
+    }
+}
+
 /// Selects nodes for instances of `queue`, and returns those to place now. Does nothing if the usual order is as good.
 /// `clock` is as for [`placing::select_group`].
 pub(crate) fn select(
@@ -53,34 +60,47 @@ pub(crate) fn select(
     clock: Option<Clock>,
 ) -> Selection {
     let Some(waiting) = admitted(search, queue) else { return Vec::new() };
-    let usual: BTreeMap<_, _> = search.try_out(|search| {
-        select_in_order(search, &waiting, clock);
-        waiting.iter().filter_map(|one| Some((&one.id, *search.tentative.nodes.get(&one.id)?))).collect()
-    });
+    let usual = usual_nodes(search, &waiting, clock);
     if usual.is_empty() || usual.len() == waiting.len() {
         return Vec::new();
     }
+
     let placeable = placeable(search, &waiting);
-    let is_stranded = |one: &&Placeable<'_>| !usual.contains_key(&one.waiting.id);
-    let Some(first_stranded) = placeable.iter().find(is_stranded) else { return Vec::new() };
+    let stranded: Vec<_> = placeable.iter().filter(|one| !usual.contains_key(&one.waiting.id)).collect();
+    let Some(first_stranded) = stranded.first() else { return Vec::new() };
+
+    // The attempt to run all instances gets half of the checks, so that some remain for the attempts with fewer.
     let mut checks = MAX_CHECKS / 2;
     if let Some(order) = arrange(search, &placeable, &usual, &mut checks) {
         return take(search, &order, clock);
     }
-    let state = search.state;
-    let last_node = |one: &Placeable<'_>| state.instances()[&one.waiting.id].transit().from;
-    if placeable.iter().filter(is_stranded).any(|one| last_node(one).is_some_and(|node| one.nodes.contains(&node))) {
+
+    if stranded.iter().any(|one| one.feasible_last_node(search.state).is_some()) {
         return return_to_last_nodes(search, &placeable, clock);
     }
+
+    // Leave out one priority after another, from the lowest, as long as a stranded instance remains to gain from it.
     checks += MAX_CHECKS / 2;
-    let lower: BTreeSet<_> = placeable.iter().map(|one| one.waiting.priority).collect();
-    for dropped in lower.into_iter().take_while(|priority| *priority < first_stranded.waiting.priority) {
+    let priorities: BTreeSet<_> = placeable.iter().map(|one| one.waiting.priority).collect();
+    for &dropped in priorities.range(..first_stranded.waiting.priority) {
         let count = placeable.partition_point(|one| one.waiting.priority > dropped);
         if let Some(order) = arrange(search, &placeable[..count], &usual, &mut checks) {
             return take(search, &order, clock);
         }
     }
     Vec::new()
+}
+
+/// Returns the nodes that the waiting instances would get one by one. It reserves nothing.
+fn usual_nodes<'a>(
+    search: &mut Search<'_>,
+    waiting: &'a [Waiting],
+    clock: Option<Clock>,
+) -> BTreeMap<&'a InstanceId, NodeId> {
+    search.try_out(|search| {
+        select_in_order(search, waiting, clock);
+        waiting.iter().filter_map(|one| Some((&one.id, *search.tentative.nodes.get(&one.id)?))).collect()
+    })
 }
 
 /// Returns whether the cluster is small enough for batches.
@@ -130,42 +150,62 @@ fn select_in_order<'a>(
     selection
 }
 
+/// Returns the waiting instances that an arrangement should include, each with its feasible nodes.
 fn placeable<'a>(search: &Search<'_>, waiting: &'a [Waiting]) -> Vec<Placeable<'a>> {
     let state = search.state;
-    let mut found: Vec<Placeable<'a>> = waiting.iter().filter_map(|one| examine(search, one)).collect();
-    // Replicas that must be apart need a node each.
+    let mut found: Vec<_> = waiting.iter().filter_map(|one| examine(search, one)).collect();
+    drop_surplus_replicas(state, &mut found);
+    restrict_to_anchors(search, &mut found);
+
+    // An instance that fits nowhere may be waiting for its victims, which must not start in its place.
+    if state.settings().scheduling.preemption {
+        let fitting: BTreeSet<_> = found.iter().map(|one| &one.waiting.id).collect();
+        let preemptor = waiting.iter().find(|one| !fitting.contains(&one.id) && !state.runs_everywhere(&one.id.vm));
+        if let Some(preemptor) = preemptor {
+            found.retain(|one| one.waiting.priority >= preemptor.priority);
+        }
+    }
+    found
+}
+
+/// Drops the replicas for which no node is left, because replicas that must be apart need a node each.
+fn drop_surplus_replicas(state: &State, found: &mut Vec<Placeable<'_>>) {
     let mut counts = BTreeMap::new();
     found.retain(|one| {
+        if one.role != Role::Free {
+            return true;
+        }
+
         let vm = &one.waiting.id.vm;
-        let is_free = one.role == Role::Free;
         let count: &mut usize = counts.entry(vm).or_default();
-        *count += usize::from(is_free);
-        !is_free || *count <= one.nodes.len() || !state.rules(vm).is_some_and(|rules| rules.separates_replicas(vm))
+        *count += 1;
+        *count <= one.nodes.len() || !state.rules(vm).is_some_and(|rules| rules.separates_replicas(vm))
     });
+}
+
+/// Keeps only the nodes on which an instance's anchors are or could be placed, and drops the instances without any.
+///
+/// A dropped instance may be the anchor of another, so this repeats until none is dropped.
+fn restrict_to_anchors(search: &Search<'_>, found: &mut Vec<Placeable<'_>>) {
     loop {
         let mut possible: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
-        for one in &found {
+        for one in found.iter() {
             possible.entry(&one.waiting.id.vm).or_default().extend(&one.nodes);
         }
-        let count = found.len();
-        found.retain_mut(|one| {
-            for (anchor, nodes) in Neighbours::of(state, &search.tentative, &one.waiting.id).anchors() {
+
+        for one in found.iter_mut() {
+            for (anchor, nodes) in Neighbours::of(search.state, &search.tentative, &one.waiting.id).anchors() {
                 one.nodes
                     .retain(|node| nodes.contains(node) || possible.get(anchor).is_some_and(|all| all.contains(node)));
             }
-            !one.nodes.is_empty()
-        });
+        }
+
+        let count = found.len();
+        found.retain(|one| !one.nodes.is_empty());
         if found.len() == count {
-            break;
+            return;
         }
     }
-    if state.settings().scheduling.preemption {
-        // An instance that fits nowhere may be waiting for its victims, which must not start in its place.
-        let placed: BTreeSet<_> = found.iter().map(|one| &one.waiting.id).collect();
-        let preemptor = waiting.iter().find(|one| !placed.contains(&one.id) && !state.runs_everywhere(&one.id.vm));
-        found.retain(|one| preemptor.is_none_or(|preemptor| one.waiting.priority >= preemptor.priority));
-    }
-    found
 }
 
 fn examine<'a>(search: &Search<'_>, waiting: &'a Waiting) -> Option<Placeable<'a>> {
@@ -286,10 +326,7 @@ fn return_to_last_nodes(search: &mut Search<'_>, all: &[Placeable<'_>], clock: O
     let state = search.state;
     let mut selection = Vec::new();
     for equals in all.chunk_by(|one, other| one.waiting.priority == other.waiting.priority) {
-        let returning = equals.iter().filter_map(|one| {
-            let node = state.instances()[&one.waiting.id].transit().from?;
-            one.nodes.contains(&node).then_some((one, node))
-        });
+        let returning = equals.iter().filter_map(|one| Some((one, one.feasible_last_node(state)?)));
         let returned = select_where_possible(search, returning.collect());
         selection.extend(returned.into_iter().map(|(one, node)| (one.waiting.id.clone(), node)));
         selection.extend(select_in_order(search, equals.iter().map(|one| one.waiting), clock));

@@ -1,12 +1,12 @@
 //! The free capacity of each node, on which decisions and explanations are based.
 
-use blixard_model::manifest::VmSpec;
+use blixard_model::manifest::{Constraints, VmSpec};
 use blixard_model::types::{Failover, InstanceId, Need, NodeId, Resources};
 
 use super::unfit::{
     Demand, Report, Request, UnfitReason, check_capacity, check_constraints, check_host, unschedulable_reason,
 };
-use crate::state::{Instance, Placement, State};
+use crate::state::{Instance, Node, Placement, State};
 
 /// The least disruptive change that brings a placement in line with a new declaration.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -129,15 +129,14 @@ impl Capacity {
         if placement.matches_spec(id, spec) {
             return None;
         }
+
         let unit = spec.unit(id, placement.unit.generation, placement.unit.failover, placement.sizing_level)?;
-        let request = spec.request(placement.sizing_level);
         let constraints = spec.constraints();
         let info = node.info.as_ref()?;
-        let existing = Resources { disk_mib: state.existing_volumes_mib(id, placement.node), ..Resources::default() };
-        let growth = request.saturating_sub(placement.reserved.max(existing));
         if unit.failover == Failover::Automatic && info.fence < constraints.fence {
             return Some(PlacementChange::Blocked(UnfitReason::OldFence));
         }
+
         let failover = state.failover(spec);
         let needs_manual = Need::has_unfenced_storage(&spec.needs);
         let changes_failover =
@@ -145,29 +144,46 @@ impl Capacity {
         if changes_failover && failover == Failover::Automatic && node.lease.arming().is_none() {
             return Some(PlacementChange::Blocked(UnfitReason::NotArmed));
         }
-        // Hosts get a new private network one after another. Moving for it would crowd the first.
-        let mut missing_network = None;
-        let mut report = |reason| match reason {
-            UnfitReason::Lacks(Need::Network(_)) => {
-                missing_network = Some(reason);
-                Ok(())
-            }
-            _ => Err(reason),
-        };
-        let suits = if constraints == placement.constraints {
-            Ok(())
-        } else {
-            check_constraints(node, &constraints, &mut report)
-        };
-        let free = self.available(placement.node);
-        let fits = suits.and_then(|()| check_capacity(info, request.cpus, growth, free, &mut Err));
-        Some(match fits.and(missing_network.map_or(Ok(()), Err)) {
+
+        Some(match self.check_own_node(state, id, placement, node, spec, &constraints) {
             Err(reason) if placement.request.disk_mib > 0 || reason.awaits_switch() => PlacementChange::Blocked(reason),
             Err(reason) => PlacementChange::Move(reason),
             Ok(()) if changes_failover => PlacementChange::Replace,
             Ok(()) if !placement.has_runner(&unit.runner) => PlacementChange::Restart,
             Ok(()) => PlacementChange::InPlace,
         })
+    }
+
+    /// Checks whether a placed instance's own `node` meets the `constraints` of its new `spec`, and has room for it.
+    fn check_own_node(
+        &self,
+        state: &State,
+        id: &InstanceId,
+        placement: &Placement,
+        node: &Node,
+        spec: &VmSpec,
+        constraints: &Constraints,
+    ) -> Result<(), UnfitReason> {
+        // Hosts get a new private network one after another, and moving for it would crowd the first. So a missing
+        // network is the reason only if nothing else is, not even capacity.
+        let mut networks = Ok(());
+        if *constraints != placement.constraints {
+            check_constraints(node, constraints, &mut |reason| match reason {
+                UnfitReason::Lacks(Need::Network(_)) => {
+                    networks = Err(reason);
+                    Ok(())
+                }
+                _ => Err(reason),
+            })?;
+        }
+
+        let info = node.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
+        let request = spec.request(placement.sizing_level);
+        let existing = Resources { disk_mib: state.existing_volumes_mib(id, placement.node), ..Resources::default() };
+        let growth = request.saturating_sub(placement.reserved.max(existing));
+        check_capacity(info, request.cpus, growth, self.available(placement.node), &mut Err)?;
+
+        networks
     }
 
     /// Checks a node for an instance that may already have volumes or a standby there. Placement rules are not checked.

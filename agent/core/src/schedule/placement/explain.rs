@@ -33,64 +33,15 @@ impl Capacity {
     /// Returns every node with the first reason why the instance cannot be placed there now, or `None` if it can.
     #[must_use]
     pub fn explain(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
-        let check = self.checker(state, id, spec);
-        state.nodes().keys().map(|node| (*node, check(*node, &mut Err).err())).collect()
+        let checker = Checker::new(self, state, id, spec);
+        state.nodes().keys().map(|node| (*node, checker.check(*node, &mut Err).err())).collect()
     }
 
     /// Like [`Self::explain`], with all reasons.
     #[must_use]
     pub fn explain_fully(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Vec<UnfitReason>)> {
-        let check = self.checker(state, id, spec);
-        let reasons = |node: &NodeId| {
-            let mut reasons = Vec::new();
-            let mut collect = |reason| {
-                reasons.push(reason);
-                Ok(())
-            };
-            check(*node, &mut collect).expect("collecting never ends a check");
-            (*node, reasons)
-        };
-        state.nodes().keys().map(reasons).collect()
-    }
-
-    /// Returns a function that reports a node's reasons, the most fundamental first.
-    fn checker<'a>(
-        &'a self,
-        state: &'a State,
-        id: &'a InstanceId,
-        spec: &VmSpec,
-    ) -> impl Fn(NodeId, Report<'_>) -> Result<(), UnfitReason> + use<'a> {
-        let request = Request::of(state, id, spec);
-        let neighbours = Neighbours::of(state, &Tentative::default(), id);
-        let home = state.volumes_on(id).and_then(|home| state.nodes().get_key_value(&home));
-        let standby = state.standby(id).filter(|_| home.is_some());
-        let required = state.required_node(id, spec);
-        let network = state.addresses_for(id, spec).err();
-        let everywhere = [
-            network.map(|network| UnfitReason::NoAddress { network: network.to_owned() }),
-            state.start_blocker(id, spec).map(UnfitReason::Blocked),
-            failover_reserve(state, id),
-        ];
-        move |node, report| {
-            // The remedy of any other reason would suggest that the instance could run there.
-            if state.is_witness(node) {
-                return report(UnfitReason::Witness);
-            }
-            let copy = standby.filter(|standby| standby.node == node);
-            let is_home = home.is_some_and(|(home, _)| *home == node);
-            if let Some((_, member)) = home.filter(|_| !is_home && copy.is_none()) {
-                report(UnfitReason::Volumes { on: member.name.clone() })?;
-            }
-            self.check_instance(state, id, node, &request, report)?;
-            if copy.is_some_and(|standby| !standby.copy.is_current()) {
-                report(UnfitReason::CopyOutOfSync)?;
-            } else if is_home && standby.is_some_and(Standby::is_switching) {
-                report(UnfitReason::VolumesLeaving)?;
-            }
-            let is_bound = copy.is_some() || required == Some(node);
-            neighbours.check(node, if is_bound { Role::Bound } else { Role::Free }, report)?;
-            everywhere.iter().flatten().cloned().try_for_each(report)
-        }
+        let checker = Checker::new(self, state, id, spec);
+        state.nodes().keys().map(|node| (*node, checker.all_reasons(*node))).collect()
     }
 
     /// Returns each node's unfit reason for an instance that should move, or `None` if some node fits. The instance
@@ -130,21 +81,106 @@ impl Capacity {
             state.instances_of(&id.vm).filter(|(_, one)| one.placement.is_none() && one.volumes_on().is_none());
         let unplaced: Vec<_> = unplaced.map(|(id, _)| id).collect();
         let Some(first) = unplaced.first() else { return BTreeSet::new() };
-        let check = self.checker(state, first, spec);
+
+        let checker = Checker::new(self, state, first, spec);
         let mut ignore_capacity = |reason: UnfitReason| match reason {
             UnfitReason::FailoverReserve { .. } | UnfitReason::NoAddress { .. } => Ok(()),
             _ if reason.is_lack_of_capacity() => Ok(()),
             _ => Err(reason),
         };
-        let vacant = state.nodes().keys().filter(|node| check(**node, &mut ignore_capacity).is_ok()).count();
+        let vacant = state.nodes().keys().filter(|node| checker.check(**node, &mut ignore_capacity).is_ok()).count();
+
         // A VM without any eligible host still has one pending instance, which says why.
         let needed = vacant.max(usize::from(unplaced.len() == spec.runners.len()));
         unplaced.iter().skip(needed).map(|id| id.replica).collect()
     }
 }
 
+/// Finds the reasons why one instance cannot be placed on a node.
+struct Checker<'a> {
+    capacity: &'a Capacity,
+    state: &'a State,
+    id: &'a InstanceId,
+    request: Request,
+    neighbours: Neighbours<'a>,
+    /// The node that has the instance's volumes.
+    home: Option<NodeId>,
+    standby: Option<&'a Standby>,
+    required_node: Option<NodeId>,
+    /// The reasons that apply to every node.
+    general_reasons: Vec<UnfitReason>,
+}
+
+impl<'a> Checker<'a> {
+    fn new(capacity: &'a Capacity, state: &'a State, id: &'a InstanceId, spec: &VmSpec) -> Self {
+        let home = state.volumes_on(id).filter(|home| state.nodes().contains_key(home));
+
+        let mut general_reasons = Vec::new();
+        if let Err(network) = state.addresses_for(id, spec) {
+            general_reasons.push(UnfitReason::NoAddress { network: network.to_owned() });
+        }
+        general_reasons.extend(state.start_blocker(id, spec).map(UnfitReason::Blocked));
+        general_reasons.extend(failover_reserve(state, id));
+
+        Self {
+            capacity,
+            state,
+            id,
+            request: Request::of(state, id, spec),
+            neighbours: Neighbours::of(state, &Tentative::default(), id),
+            home,
+            standby: if home.is_some() { state.standby(id) } else { None },
+            required_node: state.required_node(id, spec),
+            general_reasons,
+        }
+    }
+
+    /// Reports a node's reasons, the most fundamental first.
+    fn check(&self, node: NodeId, report: Report<'_>) -> Result<(), UnfitReason> {
+        // The remedy of any other reason would suggest that the instance could run on a witness.
+        if self.state.is_witness(node) {
+            return report(UnfitReason::Witness);
+        }
+
+        let copy = self.standby.filter(|standby| standby.node == node);
+        if let Some(home) = self.home
+            && home != node
+            && copy.is_none()
+        {
+            report(UnfitReason::Volumes { on: self.state.nodes()[&home].name.clone() })?;
+        }
+
+        self.capacity.check_instance(self.state, self.id, node, &self.request, report)?;
+
+        if copy.is_some_and(|standby| !standby.copy.is_current()) {
+            report(UnfitReason::CopyOutOfSync)?;
+        } else if self.home == Some(node) && self.standby.is_some_and(Standby::is_switching) {
+            report(UnfitReason::VolumesLeaving)?;
+        }
+
+        let is_bound = copy.is_some() || self.required_node == Some(node);
+        self.neighbours.check(node, if is_bound { Role::Bound } else { Role::Free }, report)?;
+
+        self.general_reasons.iter().cloned().try_for_each(report)
+    }
+
+    /// Returns every reason that [`Self::check`] reports.
+    fn all_reasons(&self, node: NodeId) -> Vec<UnfitReason> {
+        let mut reasons = Vec::new();
+        let mut collect = |reason| {
+            reasons.push(reason);
+            Ok(())
+        };
+        self.check(node, &mut collect).expect("collecting never ends a check");
+        reasons
+    }
+}
+
+/// Returns the reason of an instance that admission control has deferred.
 fn failover_reserve(state: &State, id: &InstanceId) -> Option<UnfitReason> {
     let Admission::Deferred(node) = state.scheduling_record(id).admission else { return None };
-    let losing = state.nodes().get(&node).filter(|_| state.needs_admission(id))?.name.clone();
-    Some(UnfitReason::FailoverReserve { losing })
+    if !state.needs_admission(id) {
+        return None;
+    }
+    Some(UnfitReason::FailoverReserve { losing: state.nodes().get(&node)?.name.clone() })
 }

@@ -7,7 +7,7 @@ use blixard_model::types::{Exit, InstanceId};
 use super::host_selection::Search;
 use super::unfit::check_constraints;
 use crate::schedule::{Clock, stop_for};
-use crate::state::{Placement, State, TRANSIT_SINCE};
+use crate::state::{Instance, Placement, State, TRANSIT_SINCE};
 
 /// How long a host retries a start that fails for an unknown cause, before the instance tries one other host.
 const RETRY_MS: u64 = 30 * 1000;
@@ -16,40 +16,49 @@ const RETRY_MS: u64 = 30 * 1000;
 pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
     let state = search.state;
     let instance = state.instances().get(id)?;
-    let placement = instance.failed_start().filter(|_| !state.is_outdated(id) && !state.runs_everywhere(&id.vm))?;
-    let member = state.nodes().get(&placement.node).filter(|_| state.is_alive(placement.node))?;
-    let runner = &placement.unit.runner;
-    let is_recorded = state.level() >= Some(TRANSIT_SINCE);
+    let placement = instance.failed_start()?;
+    let member = state.nodes().get(&placement.node)?;
+    if state.is_outdated(id) || state.runs_everywhere(&id.vm) || !state.is_alive(placement.node) {
+        return None;
+    }
+
+    // Only a host without the runner has certainly not begun to create the volumes. Any other keeps the instance.
     let has_volumes = placement.request.disk_mib > 0;
-    let lacks_runner = state.hosts_without(runner).contains(&placement.node);
-    let is_due = if lacks_runner {
-        true
-    } else if has_volumes {
-        // Only a host without the runner has certainly not begun to create them.
-        false
-    } else if check_constraints(member, &placement.constraints, &mut Err).is_err()
-        || (state.has_firewall(&id.vm) && state.cannot_filter(placement.node))
-    {
-        true
-    } else {
-        is_recorded
-            && placement.phase == InstancePhase::Ended(Exit::NotStarted)
-            && !instance.transit().follows_failed_start
-            && clock.least_elapsed_ms(placement.phase_since) >= RETRY_MS
-    };
-    let spec = is_due.then(|| state.desired_spec(id))?.filter(|spec| placement.matches_spec(id, spec))?;
+    let lacks_runner = state.hosts_without(&placement.unit.runner).contains(&placement.node);
+    if has_volumes && !lacks_runner {
+        return None;
+    }
+
+    let is_host_unfit = lacks_runner
+        || check_constraints(member, &placement.constraints, &mut Err).is_err()
+        || (state.has_firewall(&id.vm) && state.cannot_filter(placement.node));
+    if !is_host_unfit && !should_try_another_host(state, instance, placement, clock) {
+        return None;
+    }
+
+    let spec = state.desired_spec(id).filter(|spec| placement.matches_spec(id, spec))?;
     search.reserve_for_moves();
     let to = search.try_out(|search| {
         search.close(placement.node);
         if has_volumes { search.for_new_volumes(id, &spec) } else { search.for_instance(id) }
     });
-    let Some(to) = to else {
-        // A pending instance holds no capacity, and preemption or `rebalance` can make room for it.
-        let is_released = lacks_runner && !has_volumes && may_run_elsewhere(state, placement);
-        return is_released.then(|| stop_for(state, id, placement, None));
-    };
-    search.select(id, to, state.request(&spec));
-    Some(stop_for(state, id, placement, Some(to)))
+    if let Some(to) = to {
+        search.select(id, to, state.request(&spec));
+        return Some(stop_for(state, id, placement, Some(to)));
+    }
+
+    // A pending instance holds no capacity, and preemption or `rebalance` can make room for it.
+    let is_released = lacks_runner && !has_volumes && may_run_elsewhere(state, placement);
+    is_released.then(|| stop_for(state, id, placement, None))
+}
+
+/// Returns whether a start that fails for an unknown cause has been retried for long enough, on its first host.
+fn should_try_another_host(state: &State, instance: &Instance, placement: &Placement, clock: Clock) -> bool {
+    // Below this level, the cluster does not record that the instance has tried another host already.
+    state.level() >= Some(TRANSIT_SINCE)
+        && placement.phase == InstancePhase::Ended(Exit::NotStarted)
+        && !instance.transit().follows_failed_start
+        && clock.least_elapsed_ms(placement.phase_since) >= RETRY_MS
 }
 
 /// Returns whether another reachable node may have the runner of a placement.

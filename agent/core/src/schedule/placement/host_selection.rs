@@ -30,6 +30,22 @@ pub(crate) struct InfeasibleCache {
     vms: BTreeSet<(VmName, bool)>,
 }
 
+impl InfeasibleCache {
+    /// Returns whether a request with the same requirements, and no more resources, has found no node.
+    fn covers(&self, request: &Request) -> bool {
+        self.requests
+            .iter()
+            .any(|(requirements, least)| least.fits_in(request.resources) && *requirements == request.requirements)
+    }
+
+    /// Records that no node satisfies `request`, unless the cache is full.
+    fn remember(&mut self, request: &Request) {
+        if self.requests.len() < MAX_INFEASIBLE {
+            self.requests.push((request.requirements.clone(), request.resources));
+        }
+    }
+}
+
 /// Maximum number of cached infeasible requests.
 const MAX_INFEASIBLE: usize = 32;
 /// The number of instances of related VMs that one unit of the scheduler's budget examines.
@@ -135,25 +151,35 @@ impl<'a> Search<'a> {
     pub fn standby_candidate(&mut self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> Option<NodeId> {
         let state = self.state;
         let ranking = self.ranking(id, Role::Standby, None);
-        let lacks_copy =
-            |room: &Room| room.node != primary && state.standby(id).is_none_or(|copy| copy.node != room.node);
         let spread = self.spread(&id.vm).around(primary);
         let mut request = Request::of(state, id, spec);
-        let mut found = self.best(&request, &ranking, &spread, lacks_copy);
+        let current_standby = state.standby(id).map(|standby| standby.node);
+        let lacks_copy = |room: &Room| room.node != primary && Some(room.node) != current_standby;
+
+        if let Some((_, node)) = self.best(&request, &ranking, &spread, lacks_copy) {
+            return Some(node);
+        }
+        if !spec.volumes.is_replicated() {
+            return None;
+        }
+
         // A standby protects the data even if it cannot run the instance yet.
-        if found.is_none() && spec.volumes.is_replicated() && request.requirements.relax_for_standby() {
-            found = self.best(&request, &ranking, &spread, lacks_copy);
+        if request.requirements.relax_for_standby()
+            && let Some((_, node)) = self.best(&request, &ranking, &spread, lacks_copy)
+        {
+            return Some(node);
         }
-        if found.is_some() || !spec.volumes.is_replicated() {
-            return found.map(|(_, node)| node);
-        }
+
         // A former standby reuses the copy that it has set aside, so that copy needs no further space.
         let disk_mib = request.resources.disk_mib;
-        state.set_aside_mib(id).into_iter().find_map(|(node, size_mib)| {
+        for (node, size_mib) in state.set_aside_mib(id) {
             request.resources.disk_mib = disk_mib.saturating_sub(size_mib);
             let reuses = |room: &Room| room.node == node && room.free.disk_mib >= disk_mib && lacks_copy(room);
-            self.best(&request, &ranking, &spread, reuses).map(|(_, node)| node)
-        })
+            if self.best(&request, &ranking, &spread, reuses).is_some() {
+                return Some(node);
+            }
+        }
+        None
     }
 
     /// Returns whether an instance could start on its standby, once its copy is in sync, and the standby is not faulty.
@@ -241,11 +267,13 @@ impl<'a> Search<'a> {
         if is_interchangeable(instance) && self.infeasible.vms.contains(&(id.vm.clone(), is_behind)) {
             return None;
         }
+
         let mut last = match self.last.take() {
             Some(last) if last.vm == id.vm && last.is_behind == is_behind => last,
             _ => LastVm { vm: id.vm.clone(), spec: state.desired_spec(id)?, is_behind, spread: self.spread(&id.vm) },
         };
         self.examined += state.scheduling_surcharge(&id.vm) + state.addressing_surcharge(&last.spec);
+
         let request = Request::of(state, id, &last.spec);
         let found = self.node(id, instance, &request, &mut last);
         if let Some(node) = found {
@@ -255,6 +283,7 @@ impl<'a> Search<'a> {
             last.spread.add(node);
             self.select(id, node, request.resources);
         }
+
         self.last = Some(last);
         found
     }
@@ -268,6 +297,7 @@ impl<'a> Search<'a> {
             && !state.awaits_installation(id, spec)
     }
 
+    /// Returns the node for an instance, without reserving it.
     fn node(
         &mut self,
         id: &InstanceId,
@@ -279,35 +309,39 @@ impl<'a> Search<'a> {
         if !self.is_startable(id, spec) {
             return None;
         }
+
         if let Some(mut nodes) = self.bound_nodes(id, spec) {
             return nodes.find(|node| self.fits(id, *node, request, Role::Bound));
         }
-        if let Some(node) = instance.next_node().filter(|node| self.fits(id, *node, request, Role::Free)) {
+        if let Some(node) = instance.next_node()
+            && self.fits(id, node, request, Role::Free)
+        {
             return Some(node);
         }
-        let is_infeasible = |(requirements, least): &(Requirements, Resources)| {
-            least.fits_in(request.resources) && *requirements == request.requirements
-        };
-        // What holds for this replica holds for the others, unless its runner excludes nodes.
-        let is_typical = request.requirements.scarce_runner.is_none();
-        if self.infeasible.requests.iter().any(is_infeasible) {
+        if self.infeasible.covers(request) {
             return None;
         }
+
         let avoided = instance.avoided_node(spec.runners.get(usize::from(id.replica)));
         let ranking = self.ranking(id, Role::Free, avoided);
-        let Some((rank, node)) = self.best(request, &ranking, &last.spread, |_| true) else {
-            if ranking.neighbours.is_restrictive() {
-                let is_general = is_typical && is_interchangeable(instance);
-                self.infeasible.vms.extend(is_general.then(|| (id.vm.clone(), last.is_behind)));
-            } else if self.infeasible.requests.len() < MAX_INFEASIBLE {
-                self.infeasible.requests.push((request.requirements.clone(), request.resources));
+        let best = self.best(request, &ranking, &last.spread, |_| true);
+
+        // The result shortens later searches. It applies to the other replicas too, unless this runner excludes nodes.
+        let is_typical = request.requirements.scarce_runner.is_none();
+        let Some((rank, node)) = best else {
+            if !ranking.neighbours.is_restrictive() {
+                self.infeasible.remember(request);
+            } else if is_typical && is_interchangeable(instance) {
+                self.infeasible.vms.insert((id.vm.clone(), last.is_behind));
             }
             return None;
         };
         if is_typical && ranking.is_shared_by_replicas() {
             last.spread.floor = rank.crowding;
         }
-        (!rank.is_avoided || !instance.should_move_for_crash_loop()).then_some(node)
+
+        // A move because of a crash loop is pointless if it leads to the node of that crash loop.
+        if rank.is_avoided && instance.should_move_for_crash_loop() { None } else { Some(node) }
     }
 
     /// Forgets that the rules of `vm` leave no node for it, because a VM that it follows has just got one.

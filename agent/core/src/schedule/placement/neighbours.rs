@@ -6,12 +6,13 @@
 //! * **Affinity** binds only the VM that declares it, the *dependent*. It does not apply while the other VM, the
 //!   *anchor*, is stopped. The anchor prefers hosts on which its dependents can run too; see `ranking`.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::types::{InstanceId, NodeId, VmName};
 
 use super::unfit::{Report, UnfitReason};
-use crate::state::{Instance, State};
+use crate::state::{Instance, Placement, State};
 
 /// The selections of a search, which the state does not have yet.
 #[derive(Clone, Default)]
@@ -88,14 +89,22 @@ pub(crate) struct Neighbours<'a> {
 
 impl<'a> Neighbours<'a> {
     pub fn of(state: &'a State, tentative: &Tentative, id: &InstanceId) -> Self {
-        let (conflicts, required, unmet) = Default::default();
-        let mut found = Self { state, id: id.clone(), conflicts, required, unmet, work: 0 };
+        let mut found = Self {
+            state,
+            id: id.clone(),
+            conflicts: BTreeMap::new(),
+            required: Vec::new(),
+            unmet: (0, BTreeMap::new()),
+            work: 0,
+        };
         if !state.is_subject_to_rules(&id.vm) {
             return found;
         }
+
         for vm in state.anti_affine_vms(&id.vm) {
             found.avoid(tentative, vm);
         }
+
         if let Some(rules) = state.rules(&id.vm) {
             for vm in rules.affinity.iter().filter(|vm| state.desired_replicas(vm) > 0) {
                 let nodes = found.nodes_of(tentative, vm).into_iter().collect();
@@ -105,8 +114,11 @@ impl<'a> Neighbours<'a> {
                 let nodes = found.nodes_of(tentative, vm);
                 found.prefer(nodes.into_iter().collect());
             }
-            rules.preferred_anti_affinity.iter().for_each(|vm| found.dislike(tentative, vm));
+            for vm in &rules.preferred_anti_affinity {
+                found.dislike(tentative, vm);
+            }
         }
+
         // Preferences count for both VMs, so that a move for one of them never makes the other move in turn.
         for (vm, rules) in state.rules_naming(&id.vm) {
             if rules.preferred_anti_affinity.contains(&id.vm) {
@@ -143,36 +155,48 @@ impl<'a> Neighbours<'a> {
         }
     }
 
+    /// Records the nodes that the other instances of `vm` hold.
     fn avoid(&mut self, tentative: &Tentative, vm: &VmName) {
         let state = self.state;
-        let mut pinned = None;
-        for (other, instance) in state.instances_of(vm).filter(|(other, _)| **other != self.id) {
-            self.work += 1;
-            let selected = tentative.nodes.get(other).copied();
-            let migration = instance.migrations().and_then(|record| record.current.as_ref());
-            let present = if let Some(placement) = instance.placement.as_deref() {
-                let is_leaving = placement.stopping
-                    || selected.is_some()
-                    || instance.migrations().is_some_and(|record| record.request.is_some())
-                    || migration.is_some_and(|migration| migration.to != placement.node)
-                    || instance.standby().is_some_and(|standby| standby.handover.is_some());
-                Some((placement.node, if is_leaving { Tenancy::Leaving } else { Tenancy::Running }))
-            } else {
-                let pinned = || *pinned.get_or_insert_with(|| pinned_node(state, vm));
-                instance.volumes_on().or_else(pinned).map(|node| (node, Tenancy::Home))
-            };
-            let awaited =
-                instance.next_node().filter(|_| instance.placement.as_ref().is_some_and(|placed| placed.stopping));
-            let arriving = selected.or(awaited).into_iter().chain(migration.map(|migration| migration.to));
-            let standby = tentative.standby_of(other, instance).map(|node| (node, Tenancy::Standby));
-            for (node, tenancy) in
-                present.into_iter().chain(arriving.map(|node| (node, Tenancy::Running))).chain(standby)
-            {
-                let strongest = self.conflicts.entry(node).or_insert((tenancy, other));
-                if tenancy > strongest.0 {
-                    *strongest = (tenancy, other);
-                }
+        let pinned = LazyCell::new(|| pinned_node(state, vm));
+        for (other, instance) in state.instances_of(vm) {
+            if *other == self.id {
+                continue;
             }
+            self.work += 1;
+
+            // Where the instance is.
+            let selected = tentative.nodes.get(other).copied();
+            if let Some(placement) = &instance.placement {
+                let is_leaving = selected.is_some() || is_leaving(instance, placement);
+                self.tenancy(placement.node, if is_leaving { Tenancy::Leaving } else { Tenancy::Running }, other);
+            } else if let Some(home) = instance.volumes_on().or_else(|| *pinned) {
+                self.tenancy(home, Tenancy::Home, other);
+            }
+
+            // Where it is going.
+            let is_stopping = instance.placement.as_ref().is_some_and(|placement| placement.stopping);
+            if let Some(node) = selected {
+                self.tenancy(node, Tenancy::Running, other);
+            } else if is_stopping && let Some(node) = instance.next_node() {
+                self.tenancy(node, Tenancy::Running, other);
+            }
+            if let Some(migration) = instance.migrations().and_then(|record| record.current.as_ref()) {
+                self.tenancy(migration.to, Tenancy::Running, other);
+            }
+
+            // Where it would fail over to.
+            if let Some(node) = tentative.standby_of(other, instance) {
+                self.tenancy(node, Tenancy::Standby, other);
+            }
+        }
+    }
+
+    /// Records that `tenant` holds `node`, unless an earlier tenancy on that node is at least as strong.
+    fn tenancy(&mut self, node: NodeId, tenancy: Tenancy, tenant: &'a InstanceId) {
+        let strongest = self.conflicts.entry(node).or_insert((tenancy, tenant));
+        if tenancy > strongest.0 {
+            *strongest = (tenancy, tenant);
         }
     }
 
@@ -237,6 +261,14 @@ impl<'a> Neighbours<'a> {
         let unmet = self.unmet.0 + self.unmet.1.get(&node).copied().unwrap_or_default();
         u32::try_from(unmet).expect("a node meets each preference at most once")
     }
+}
+
+/// Returns whether a placed instance is stopping, or moving away from its node.
+fn is_leaving(instance: &Instance, placement: &Placement) -> bool {
+    let is_migrating = instance.migrations().is_some_and(|record| {
+        record.request.is_some() || record.current.as_ref().is_some_and(|migration| migration.to != placement.node)
+    });
+    placement.stopping || is_migrating || instance.standby().is_some_and(|standby| standby.handover.is_some())
 }
 
 fn pinned_node(state: &State, vm: &VmName) -> Option<NodeId> {

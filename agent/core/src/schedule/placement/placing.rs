@@ -31,25 +31,45 @@ pub(crate) fn select_group(
     if awaits_hosts(state, id, node, search.last_replicas_on(node) > 1, clock) {
         return Some(Vec::new());
     }
-    let preempting = next.filter(|_| state.settings().scheduling.preemption);
+
+    let preempting = if state.settings().scheduling.preemption { next } else { None };
+
+    // The group grows while it is visited, because a dependent may be the anchor of further instances.
     let mut group = vec![(id.clone(), node)];
-    let mut visited = 0;
-    while let Some(vms) = group.get(visited).map(|(anchor, _)| dependents(state, &anchor.vm)) {
-        visited += 1;
-        for vm in vms {
+    let mut anchor = 0;
+    while anchor < group.len() {
+        for vm in dependents(state, &group[anchor].0.vm) {
             search.retry(vm);
-            if preempting.is_some_and(|next| state.vm(vm).is_some_and(|vm| vm.spec.priority < next)) {
+            if let Some(next) = preempting
+                && state.vm(vm).is_some_and(|vm| vm.spec.priority < next)
+            {
                 continue;
             }
-            let share = share(state, vm, &group[visited - 1].0.vm);
-            let waiting = desired_instances(state, vm).map(|(id, _)| id);
-            let waiting: Vec<_> = waiting.filter(|id| is_waiting(id) && !search.is_selected(id)).collect();
-            let room = MAX_GROUP.saturating_sub(group.len());
-            let selected = waiting.into_iter().take(room).filter_map(|id| Some((id.clone(), search.for_instance(id)?)));
-            group.extend(selected.take(share));
+
+            let instances = desired_instances(state, vm).map(|(id, _)| id);
+            let mut waiting: Vec<_> = instances.filter(|id| is_waiting(id) && !search.is_selected(id)).collect();
+            waiting.truncate(MAX_GROUP.saturating_sub(group.len()));
+
+            let share = share(state, vm, &group[anchor].0.vm);
+            group.extend(select_up_to(search, &waiting, share));
         }
+        anchor += 1;
     }
     Some(group)
+}
+
+/// Selects nodes for `instances` in order, until `limit` of them have one. Returns those.
+fn select_up_to(search: &mut Search<'_>, instances: &[&InstanceId], limit: usize) -> Vec<(InstanceId, NodeId)> {
+    let mut selected = Vec::new();
+    for &id in instances {
+        if selected.len() == limit {
+            break;
+        }
+        if let Some(node) = search.for_instance(id) {
+            selected.push((id.clone(), node));
+        }
+    }
+    selected
 }
 
 /// Returns whether an instance should wait for other hosts, instead of starting on `node`. `is_crowded` is whether it

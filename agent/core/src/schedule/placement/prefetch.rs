@@ -24,25 +24,22 @@ pub fn needed_for(state: &State, decision: &Command) -> Option<Prefetch> {
     else {
         return None;
     };
+
     let placement = state.running_placement(id)?;
-    // A guest that awaits an update is reported as starting, and still serves.
+    // Only a guest that serves is worth the wait. One that awaits an update is reported as starting, and still serves.
     if matches!(placement.phase, InstancePhase::Ended(_))
         || state.has_outlived_its_epoch(placement)
         || !state.is_alive(placement.node)
     {
         return None;
     }
-    let prefetch = |id: &InstanceId, node, is_required| {
-        let runner = state.desired_runner(id)?;
-        let is_present = state.runner_presence(node, &runner) == RunnerPresence::Present;
-        // A required fetch also shows that the node is still there.
-        (is_required || !is_present).then_some(Prefetch { node, runner, is_required })
-    };
+
     match decision {
         // The host would fetch the runner itself, but then stop the instance on a check of the budget that is stale.
         // Meanwhile the old guest would count as starting, and have no health checks.
         Command::Place { .. } => {
-            let needed = prefetch(id, placement.node, false).filter(|needed| !placement.has_runner(&needed.runner))?;
+            let needed =
+                prefetch(state, id, placement.node, false).filter(|needed| !placement.has_runner(&needed.runner))?;
             // Without an inventory, only the host's own attempt shows an operator that the fetch fails.
             let inventory = state.runner_inventory(placement.node);
             Some(Prefetch {
@@ -53,14 +50,22 @@ pub fn needed_for(state: &State, decision: &Command) -> Option<Prefetch> {
         Command::Unplace { to, .. } => {
             let node = to.or_else(|| Search::new(state).for_leaving(id)).filter(|node| *node != placement.node)?;
             let may_stay_down = state.is_evacuating(placement.node) && state.accepts_downtime(placement.node, &id.vm);
-            prefetch(id, node, !may_stay_down)
+            prefetch(state, id, node, !may_stay_down)
         }
         Command::DecideScheduling { decision: SchedulingDecision::Relocate { to, is_live: false, .. }, .. } => {
-            prefetch(id, *to, true)
+            prefetch(state, id, *to, true)
         }
         Command::DecideScheduling { decision: SchedulingDecision::Preempt { by, .. }, .. } => {
-            prefetch(by, placement.node, true)
+            prefetch(state, by, placement.node, true)
         }
         _ => None,
     }
+}
+
+/// Returns the prefetch of an instance's declared runner on `node`, unless it is optional and the runner is there.
+fn prefetch(state: &State, id: &InstanceId, node: NodeId, is_required: bool) -> Option<Prefetch> {
+    let runner = state.desired_runner(id)?;
+    let is_present = state.runner_presence(node, &runner) == RunnerPresence::Present;
+    // A required fetch also shows that the node is still there, so it is made even if the runner is present.
+    (is_required || !is_present).then_some(Prefetch { node, runner, is_required })
 }

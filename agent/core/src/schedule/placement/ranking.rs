@@ -121,6 +121,14 @@ struct Dependent {
     other_anchors: Vec<BTreeSet<NodeId>>,
 }
 
+/// An instance of a VM that must be with the ranked one.
+struct Follower<'a> {
+    id: &'a InstanceId,
+    instance: &'a Instance,
+    /// See [`lasting_node`].
+    node: Option<NodeId>,
+}
+
 /// Everything that ranks the nodes for one instance, apart from the spread of its replicas.
 pub(crate) struct Ranking<'a> {
     pub neighbours: Neighbours<'a>,
@@ -164,42 +172,87 @@ impl<'a> Ranking<'a> {
         if !following.is_empty() {
             self.group.insert(anchor.vm.clone());
         }
+
         for vm in following {
             if self.dependents.len() == MAX_DEPENDENTS {
                 return;
             }
-            let node_of =
-                |id, instance| tentative.node_of(id, instance).filter(|node| !tentative.is_lost(state, *node));
-            let others = desired_instances(state, &anchor.vm).filter(|(other, _)| *other != anchor);
-            let served: BTreeSet<_> = others.filter_map(|(other, instance)| node_of(other, instance)).collect();
-            let own = state.instances().get(anchor).and_then(|instance| node_of(anchor, instance));
-            let with_node = desired_instances(state, vm).map(|(id, one)| (id, one, node_of(id, one)));
-            let is_unserved = |(id, _, node): &(&InstanceId, &Instance, Option<NodeId>)| {
-                node.is_none_or(|node| !served.contains(&node)) && !state.is_withheld(id)
-            };
-            let mut unserved: Vec<_> = with_node.filter(is_unserved).collect();
-            self.neighbours.work += served.len() + unserved.len();
-            // First come those that the anchor would leave, and then those that would be down without it.
-            unserved.sort_by_key(|(.., node)| (node.is_none() || *node != own, node.is_some()));
-            let share = share(state, vm, &anchor.vm);
+
+            let unserved = self.unserved_instances(state, tentative, vm, anchor);
             let Some(spec) = state.vm(vm).map(|vm| vm.spec) else { continue };
-            let hosts = |other| desired_instances(state, other).filter_map(|(id, one)| node_of(id, one)).collect();
-            let other_anchors: Vec<BTreeSet<_>> = anchors(state, vm)
-                .filter(|other| **other != anchor.vm && !self.group.contains(other))
-                .map(hosts)
-                .filter(|nodes: &BTreeSet<_>| !nodes.is_empty())
-                .collect();
-            self.neighbours.work += other_anchors.iter().map(BTreeSet::len).sum::<usize>();
-            for (id, instance, node) in unserved.into_iter().take(share) {
+            let other_anchors = self.nodes_of_other_anchors(state, tentative, vm, &anchor.vm);
+
+            for Follower { id, instance, node } in unserved.into_iter().take(share(state, vm, &anchor.vm)) {
                 if self.dependents.len() == MAX_DEPENDENTS {
                     return;
                 }
+
                 let demand = instance.volumes_on().is_none().then(|| (spec.constraints(), state.request(&spec)));
                 let nodes = [node, tentative.standby_of(id, instance)];
                 self.dependents.push(Dependent { nodes, demand, other_anchors: other_anchors.clone() });
                 self.add_dependents(state, tentative, id);
             }
         }
+    }
+
+    /// Returns the instances of the dependent `vm` that are with no other replica of `anchor`, the most urgent first.
+    fn unserved_instances<'s>(
+        &mut self,
+        state: &'s State,
+        tentative: &Tentative,
+        vm: &VmName,
+        anchor: &InstanceId,
+    ) -> Vec<Follower<'s>> {
+        let mut served = BTreeSet::new();
+        for (id, instance) in desired_instances(state, &anchor.vm) {
+            if id != anchor {
+                served.extend(lasting_node(state, tentative, id, instance));
+            }
+        }
+
+        let mut unserved = Vec::new();
+        for (id, instance) in desired_instances(state, vm) {
+            let node = lasting_node(state, tentative, id, instance);
+            if node.is_none_or(|node| !served.contains(&node)) && !state.is_withheld(id) {
+                unserved.push(Follower { id, instance, node });
+            }
+        }
+        self.neighbours.work += served.len() + unserved.len();
+
+        // First come those that the anchor would leave, and then those that would be down without it.
+        let anchor_node =
+            state.instances().get(anchor).and_then(|instance| lasting_node(state, tentative, anchor, instance));
+        unserved.sort_by_key(|follower| match follower.node {
+            Some(node) if Some(node) == anchor_node => 0,
+            None => 1,
+            Some(_) => 2,
+        });
+        unserved
+    }
+
+    /// Returns the nodes of each anchor of `vm` that has any, apart from `anchor` and those that go to the ranked node.
+    fn nodes_of_other_anchors(
+        &mut self,
+        state: &State,
+        tentative: &Tentative,
+        vm: &VmName,
+        anchor: &VmName,
+    ) -> Vec<BTreeSet<NodeId>> {
+        let mut all = Vec::new();
+        for other in anchors(state, vm) {
+            if other == anchor || self.group.contains(other) {
+                continue;
+            }
+
+            let instances = desired_instances(state, other);
+            let nodes: BTreeSet<_> =
+                instances.filter_map(|(id, instance)| lasting_node(state, tentative, id, instance)).collect();
+            self.neighbours.work += nodes.len();
+            if !nodes.is_empty() {
+                all.push(nodes);
+            }
+        }
+        all
     }
 
     /// Returns whether the best crowding found with this ranking bounds that of the VM's next replica.
@@ -236,6 +289,11 @@ impl<'a> Ranking<'a> {
         }
         rank
     }
+}
+
+/// Returns the node on which an instance runs or is about to, unless that node is lost or drained.
+fn lasting_node(state: &State, tentative: &Tentative, id: &InstanceId, instance: &Instance) -> Option<NodeId> {
+    tentative.node_of(id, instance).filter(|node| !tentative.is_lost(state, *node))
 }
 
 fn count(items: impl Iterator) -> u32 {

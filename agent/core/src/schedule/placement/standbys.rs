@@ -23,15 +23,19 @@ pub(crate) fn decide(
     let primary = state.volumes_on(id)?;
     let declared = state.declaring_vm(id)?.spec;
     search.examined += state.scheduling_surcharge(&id.vm);
-    let decision = |decision| Some(Command::DecideStandby { instance: id.clone(), decision });
     if state.migrates_to_standby(id) {
         return None;
     }
+
     let Some(standby) = instance.standby() else {
         let is_wanted = declared.volumes.is_replicated() || moves_for_drain(state, id, &declared);
-        let node = (is_wanted && state.is_alive(primary)).then(|| search.for_standby(id, &declared, primary))??;
-        return decision(StandbyDecision::Assign(node));
+        if !is_wanted || !state.is_alive(primary) {
+            return None;
+        }
+        let node = search.for_standby(id, &declared, primary)?;
+        return Some(command(id, StandbyDecision::Assign(node)));
     };
+
     let (mode, request) = state.standby_terms(id)?;
     let is_lost = is_lost(state, standby, &declared, clock);
     let is_over = match standby.handover {
@@ -40,33 +44,53 @@ pub(crate) fn decide(
     };
     let falls_back = state.previous_standby(id).is_some() && instance.placement.is_none() && !state.is_alive(primary);
     if is_over || falls_back {
-        return decision(StandbyDecision::Release);
+        return Some(command(id, StandbyDecision::Release));
     }
+
     if is_lost
         && state.is_alive(primary)
         && let Some(node) = search.for_standby(id, &declared, primary)
     {
-        return decision(StandbyDecision::Assign(node));
+        return Some(command(id, StandbyDecision::Assign(node)));
     }
+
     let growth = request.saturating_sub(standby.reserved);
     let changes_mode = standby.mode != state.attainable_mode(id, standby, mode);
     if changes_mode || (standby.reserved != request && state.has_room(standby.node, growth)) {
         search.take(standby.node, growth);
-        return decision(StandbyDecision::Update);
+        return Some(command(id, StandbyDecision::Update));
     }
+
+    move_to_standby(search, budget, id, instance, primary, standby)
+}
+
+/// Returns the next decision of a move to the standby: the stop of a placed instance, or the promotion of its copy.
+fn move_to_standby(
+    search: &Search<'_>,
+    budget: &mut Budget<'_>,
+    id: &InstanceId,
+    instance: &Instance,
+    primary: NodeId,
+    standby: &Standby,
+) -> Option<Command> {
+    let state = search.state;
     match (instance.placement.as_deref(), standby.handover) {
         (Some(placement), Some(Handover::Move { force, .. })) if !state.is_migrating(id) => {
             let is_ready = is_ready(standby) && !placement.stopping && search.fits_on_standby(id);
             let can_stop = state.is_alive(primary) || state.has_outlived_its_epoch(placement);
             (is_ready && can_stop && (force || budget.take(id).is_ok())).then(|| stop_for(state, id, placement, None))
         }
-        // An instance that should run is promoted by its placement.
+        // An instance that should run is promoted by its placement, so only the others need this decision.
         (None, handover) if standby.copy == CopyState::Sealed && !should_run(state, id, instance) => {
             let must_leave = handover.is_some() || state.is_evacuating(primary) || state.is_confirmed_dead(primary);
-            (must_leave && is_open(state, standby.node)).then(|| decision(StandbyDecision::Promote(standby.attempt)))?
+            (must_leave && is_open(state, standby.node)).then(|| command(id, StandbyDecision::Promote(standby.attempt)))
         }
         _ => None,
     }
+}
+
+fn command(id: &InstanceId, decision: StandbyDecision) -> Command {
+    Command::DecideStandby { instance: id.clone(), decision }
 }
 
 /// Returns whether a running instance may stop in order to start on its standby.

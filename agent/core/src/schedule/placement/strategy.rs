@@ -121,23 +121,26 @@ impl<'a> Candidates<'a> {
                 &mut for_task
             }
         };
+
         let mut seen = 0;
         let mut checked = 0;
         for &(_, slot) in &self.order {
-            let room = &capacity.rooms[slot as usize];
             let slot = slot as usize;
+            let room = &capacity.rooms[slot];
             seen += 1;
             if suits[slot] == Some(false) || !request.fits_in(room.available()) {
                 continue;
             }
+
             checked += 1;
             let member = self.members[slot];
-            let check = || check_host(self.state, room.node, member, needs, &mut Err).is_ok();
-            let allows_vcpus = || member.info.as_ref().is_some_and(|info| info.exceeded_cpus(vcpus).is_none());
-            if *suits[slot].get_or_insert_with(check) && allows_vcpus() && visit(room, member).is_break() {
+            let is_suitable =
+                *suits[slot].get_or_insert_with(|| check_host(self.state, room.node, member, needs, &mut Err).is_ok());
+            if is_suitable && allows_vcpus(member, vcpus) && visit(room, member).is_break() {
                 break;
             }
         }
+
         1 + seen / SKIPPED_PER_UNIT + checked * weight(needs) / CHECKED_PER_UNIT
     }
 
@@ -150,6 +153,11 @@ impl<'a> Candidates<'a> {
             self.classes.len() - 1
         })
     }
+}
+
+/// Returns whether one instance on the node may have this many vCPUs.
+fn allows_vcpus(member: &Node, vcpus: u32) -> bool {
+    member.info.as_ref().is_some_and(|info| info.exceeded_cpus(vcpus).is_none())
 }
 
 /// Returns the cost of checking a node, relative to a demand with few labels and needs.

@@ -227,12 +227,15 @@ pub(crate) fn check_host(
     report: Report<'_>,
 ) -> Result<(), UnfitReason> {
     let Some(info) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
-    unschedulable_reason(node).map_or(Ok(()), &mut *report)?;
+    if let Some(reason) = unschedulable_reason(node) {
+        report(reason)?;
+    }
     match state.node_liveness(id) {
         Some(status) if status.alive => {}
         Some(status) => report(UnfitReason::NotAlive { since: status.since })?,
         None => report(UnfitReason::NotRegistered)?,
     }
+
     let requirements = match needs {
         Demand::OfTask(labels) => return check_labels(info, labels, report),
         Demand::OfInstance(requirements) => requirements,
@@ -240,8 +243,10 @@ pub(crate) fn check_host(
     if state.is_witness(id) {
         return report(UnfitReason::Witness);
     }
+
     let Requirements { constraints, failover, scarce_runner, has_firewall, .. } = requirements;
     check_constraints(node, constraints, report)?;
+
     if constraints.host.is_none()
         && let Some(peer) = state.cut_off_from(id, &constraints.needs)
     {
@@ -253,10 +258,12 @@ pub(crate) fn check_host(
     if *has_firewall && state.cannot_filter(id) {
         report(UnfitReason::CannotFilter)?;
     }
+
     if let Some(runner) = scarce_runner.as_ref().filter(|runner| state.hosts_without(runner).contains(&id)) {
         let lacks_bridge = info.runners.as_ref().is_some_and(|inventory| inventory.lacks_bridge(runner));
         report(if lacks_bridge { UnfitReason::NoDefaultBridge } else { UnfitReason::NoRunner(runner.clone()) })?;
     }
+
     if *failover == Failover::Automatic && node.lease.arming().is_none() {
         report(info.no_fence.clone().map_or(UnfitReason::NotArmed, |why| UnfitReason::NoFence { why }))?;
     }

@@ -38,6 +38,7 @@ impl UnfitStandbys {
             self.0.remove(id);
             return None;
         }
+
         let (_, since) = *self.0.entry(id.clone()).or_insert((node, clock.now));
         let member = &state.nodes()[&node];
         let is_booting = member.availability == Availability::Active
@@ -48,11 +49,10 @@ impl UnfitStandbys {
         if !is_permanent && (is_booting || !(must_leave || is_overdue)) {
             return None;
         }
+
         search.reserve_for_moves();
-        Some(Command::DecideStandby {
-            instance: id.clone(),
-            decision: StandbyDecision::Assign(replacement(search, id)?),
-        })
+        let decision = StandbyDecision::Assign(replacement(search, id)?);
+        Some(Command::DecideStandby { instance: id.clone(), decision })
     }
 }
 
@@ -73,7 +73,11 @@ pub fn awaited_copies(state: &State, node: NodeId) -> impl Iterator<Item = &Inst
     let is_guarded = state.level() >= Some(GUARDED_REMOVAL_SINCE) && state.is_alive(node);
     let mut search = None;
     state.copies_on(node).filter(move |id| {
-        match state.standby(id).filter(|_| is_guarded && state.standby_on(id, node).is_some()) {
+        if !is_guarded || state.standby_on(id, node).is_none() {
+            return false;
+        }
+
+        match state.standby(id) {
             None => false,
             // An operator ends the wait for a copy that fails by cordoning its host.
             Some(next) if next.node != node => state.nodes()[&next.node].availability != Availability::Cordoned,

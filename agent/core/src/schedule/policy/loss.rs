@@ -18,7 +18,7 @@ use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{Role, dependents, desired_instances};
 use crate::schedule::placement::unfit::{Request, UnfitReason, check_capacity};
 use crate::schedule::placement::{batch, placing};
-use crate::state::{FailoverState, ManualFailoverReason, QueueOrder, State};
+use crate::state::{FailoverState, ManualFailoverReason, Placement, QueueOrder, State};
 
 /// Maximum number of instances per lost node for which the most nearly suitable node is named.
 const MAX_DETAILS: usize = 8;
@@ -134,70 +134,143 @@ type Queue = BTreeSet<(QueueOrder, InstanceId)>;
 /// Estimates the loss of `gone` once failover proceeds, including the instances for which `search` has selected it.
 pub(crate) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> LossEstimate {
     search.try_out(|search| {
+        let mut recovery = Recovery::begin(search, gone, clock);
+        recovery.place_batch(search);
+        recovery.place_one_by_one(search);
+        recovery.finish(search)
+    })
+}
+
+/// The placements that would follow the loss of one node.
+struct Recovery<'a> {
+    gone: NodeId,
+    budget: Budget<'a>,
+    queue: Queue,
+    /// The instances that the loss stops, directly or by preemption. Only they are part of the estimate.
+    affected: BTreeSet<InstanceId>,
+    /// The instances that have found no node so far.
+    failed: Vec<(QueueOrder, InstanceId)>,
+    /// Each victim of a preemption, with the instance for which it stops.
+    preempted: Vec<(&'a InstanceId, InstanceId)>,
+    victims: BTreeSet<InstanceId>,
+    loss: LossEstimate,
+}
+
+impl<'a> Recovery<'a> {
+    /// Takes the node `gone` out of `search`, and queues its instances.
+    fn begin(search: &mut Search<'a>, gone: NodeId, clock: Clock) -> Self {
         let state = search.state;
-        let mut loss = LossEstimate::default();
         search.close(gone);
         search.tentative.failed = Some(gone);
-        let mut queue = displace(search, gone, &mut loss);
+
+        let mut loss = LossEstimate::default();
+        let queue = displace(search, gone, &mut loss);
+        let affected = queue.iter().map(|(_, id)| id.clone()).collect();
+
         let mut budget = Budget::new(state, clock);
-        let mut preempted = Vec::new();
-        let mut victims = BTreeSet::new();
         if state.settings().scheduling.preemption {
-            state.placed_on(gone).for_each(|id| budget.count_as_lost(id));
+            for id in state.placed_on(gone) {
+                budget.count_as_lost(id);
+            }
         }
-        let mut waiting: BTreeSet<_> = queue.iter().map(|(_, id)| id.clone()).collect();
-        let mut failed: Vec<(_, InstanceId)> = Vec::new();
-        let together = select_batch(search, &queue);
-        loss.moved.extend(together.into_iter().filter(|(id, _)| waiting.contains(id)));
-        while let Some((order, id)) = queue.pop_first() {
-            if search.is_selected(&id) {
-                continue;
-            }
-            // An instance that is pending already may follow this one, and take the room of a displaced one.
-            let is_waiting = |other: &InstanceId| {
-                waiting.contains(other) || (state.is_queued(other) && !state.needs_admission(other))
-            };
-            let next = queue.first().map(|(order, _)| order.priority());
-            if let Some(group) = placing::select_group(search, &id, None, next, is_waiting) {
-                loss.moved.extend(group.into_iter().filter(|(other, _)| waiting.contains(other)));
-                // As in the next pass, an instance that follows this one may have a node now.
-                for vm in dependents(state, &id.vm) {
-                    queue.extend(failed.extract_if(.., |(_, other)| other.vm == *vm));
-                    queue.extend(pending_instances(state, vm));
-                }
-                continue;
-            }
-            let preemption = state
-                .settings()
-                .scheduling
-                .preemption
-                .then(|| preemption::select(search, &mut budget, &id, &[], &victims));
-            let Some(preemption) = preemption.flatten() else {
-                failed.push((order, id));
-                continue;
-            };
-            for (victim, placement) in preemption.victims {
-                search.release(preemption.node, placement.reserved);
-                queue.extend(queue_entry(state, victim));
-                preempted.push((victim, id.clone()));
-                victims.insert(victim.clone());
-                waiting.insert(victim.clone());
-            }
-            search.select(&id, preemption.node, preemption.request);
-            loss.moved.extend(waiting.contains(&id).then_some((id, preemption.node)));
+
+        Self {
+            gone,
+            budget,
+            queue,
+            affected,
+            failed: Vec::new(),
+            preempted: Vec::new(),
+            victims: BTreeSet::new(),
+            loss,
         }
-        let stranded =
-            failed.into_iter().map(|(_, id)| id).filter(|id| waiting.contains(id) && !search.is_selected(id));
-        for (count, id) in stranded.collect::<Vec<_>>().into_iter().enumerate() {
-            let outage = match preempted.iter().find(|(victim, _)| **victim == id) {
+    }
+
+    /// Considers the displaced instances together with those that are pending already, as the first pass after a loss
+    /// does.
+    fn place_batch(&mut self, search: &mut Search<'a>) {
+        if self.queue.is_empty() || !batch::is_possible(search) {
+            return;
+        }
+
+        let pending = search.state.unplaced_instances(None).take(batch::MAX_COST);
+        let mut all: Queue = pending.map(|(order, id)| (order, id.clone())).collect();
+        all.extend(self.queue.iter().cloned());
+        self.record_moves(batch::select(search, all.into_iter(), None));
+    }
+
+    /// Seeks a node for each queued instance that has none yet.
+    fn place_one_by_one(&mut self, search: &mut Search<'a>) {
+        while let Some((order, id)) = self.queue.pop_first() {
+            let has_node = search.is_selected(&id) || self.place(search, &id) || self.preempt_for(search, &id);
+            if !has_node {
+                self.failed.push((order, id));
+            }
+        }
+    }
+
+    /// Selects the node of an instance, and those of its dependents. Returns whether the instance has one.
+    fn place(&mut self, search: &mut Search<'a>, id: &InstanceId) -> bool {
+        let state = search.state;
+
+        // An instance that is pending already may follow this one, and take the room of a displaced one.
+        let is_waiting = |other: &InstanceId| {
+            self.affected.contains(other) || (state.is_queued(other) && !state.needs_admission(other))
+        };
+        let next = self.queue.first().map(|(order, _)| order.priority());
+        let Some(group) = placing::select_group(search, id, None, next, is_waiting) else { return false };
+        self.record_moves(group);
+
+        // As in the next pass, an instance that follows this one may have a node now.
+        for vm in dependents(state, &id.vm) {
+            self.queue.extend(self.failed.extract_if(.., |(_, other)| other.vm == *vm));
+            self.queue.extend(pending_instances(state, vm));
+        }
+        true
+    }
+
+    /// Gives an instance the room of others, and queues those. Returns whether that was possible.
+    fn preempt_for(&mut self, search: &mut Search<'a>, id: &InstanceId) -> bool {
+        let state = search.state;
+        if !state.settings().scheduling.preemption {
+            return false;
+        }
+        let Some(preemption) = preemption::select(search, &mut self.budget, id, &[], &self.victims) else {
+            return false;
+        };
+
+        for (victim, placement) in preemption.victims {
+            search.release(preemption.node, placement.reserved);
+            self.queue.extend(queue_entry(state, victim));
+            self.preempted.push((victim, id.clone()));
+            self.victims.insert(victim.clone());
+            self.affected.insert(victim.clone());
+        }
+
+        search.select(id, preemption.node, preemption.request);
+        self.record_moves([(id.clone(), preemption.node)]);
+        true
+    }
+
+    /// Adds those of the selected instances to the estimate that the loss affects.
+    fn record_moves(&mut self, selected: impl IntoIterator<Item = (InstanceId, NodeId)>) {
+        self.loss.moved.extend(selected.into_iter().filter(|(id, _)| self.affected.contains(id)));
+    }
+
+    /// Returns the estimate, with an outage for each affected instance that has found no node.
+    fn finish(mut self, search: &mut Search<'a>) -> LossEstimate {
+        self.failed.retain(|(_, id)| self.affected.contains(id) && !search.is_selected(id));
+
+        for (count, (_, id)) in self.failed.into_iter().enumerate() {
+            let outage = match self.preempted.iter().find(|(victim, _)| **victim == id) {
                 Some((_, by)) => Outage::Preempted(by.clone()),
-                None if state.runs_everywhere(&id.vm) => continue,
-                None => why_stranded(search, &id, gone, count < MAX_DETAILS),
+                None if search.state.runs_everywhere(&id.vm) => continue,
+                None => why_stranded(search, &id, self.gone, count < MAX_DETAILS),
             };
-            loss.outages.push((id, outage));
+            self.loss.outages.push((id, outage));
         }
-        loss
-    })
+        self.loss
+    }
 }
 
 /// Returns the instances of `vm` that wait for a node before the loss.
@@ -213,33 +286,32 @@ fn queue_entry(state: &State, id: &InstanceId) -> Option<(QueueOrder, InstanceId
     ))
 }
 
-/// Considers the displaced instances together with those that are pending already, as the first pass after a loss does.
-fn select_batch(search: &mut Search<'_>, displaced: &Queue) -> Vec<(InstanceId, NodeId)> {
-    if displaced.is_empty() || !batch::is_possible(search) {
-        return Vec::new();
-    }
-    let pending = search.state.unplaced_instances(None).take(batch::MAX_COST);
-    let mut queue: Queue = pending.map(|(order, id)| (order, id.clone())).collect();
-    queue.extend(displaced.iter().cloned());
-    batch::select(search, queue.into_iter(), None)
-}
-
 /// Returns the instances of `gone` that the scheduler would try to place, and records why the others would wait.
 fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Queue {
     let state = search.state;
-    let mut queue = Queue::new();
-    let arriving = search.tentative.nodes.iter().filter(|(_, node)| **node == gone).map(|(id, _)| id.clone());
-    let arriving: BTreeSet<_> = arriving.collect();
+    let arriving: BTreeSet<_> =
+        search.tentative.nodes.iter().filter(|(_, node)| **node == gone).map(|(id, _)| id.clone()).collect();
     search.tentative.nodes.retain(|_, node| *node != gone);
+
+    let mut queue = Queue::new();
     for id in state.placed_on(gone).filter(|id| !arriving.contains(*id)).chain(&arriving) {
-        let instance = &state.instances()[id];
-        let placement = instance.placement.as_deref().filter(|_| !arriving.contains(id));
         search.examined += 1 + state.scheduling_surcharge(&id.vm);
-        let is_needed = !search.is_selected(id) && placement.is_none_or(|placement| !placement.is_finished());
-        let Some(spec) = is_needed.then(|| state.desired_spec(id)).flatten() else { continue };
+
+        // An arriving instance gets a new placement, so its current one does not matter.
+        let instance = &state.instances()[id];
+        let placement = if arriving.contains(id) { None } else { instance.placement.as_deref() };
+        if search.is_selected(id) || placement.is_some_and(Placement::is_finished) {
+            continue;
+        }
+        let Some(spec) = state.desired_spec(id) else { continue };
+
+        let failover = match placement {
+            Some(placement) => placement.unit.failover,
+            None => state.failover(&spec),
+        };
         let has_copy =
             state.failover_standby(id).is_some_and(|standby| standby.copy.is_current() && state.is_alive(standby.node));
-        let outage = match placement.map_or_else(|| state.failover(&spec), |placement| placement.unit.failover) {
+        let outage = match failover {
             Failover::Manual => Outage::Manual(state.manual_failover_reason(&spec)),
             Failover::Automatic if spec.disk_mib > 0 && !has_copy => Outage::NoCurrentCopy,
             Failover::Automatic => {
@@ -247,7 +319,8 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
                 continue;
             }
         };
-        // Such an instance serves its own host, and goes with it.
+
+        // An instance of an `everywhere` VM serves its own host, so its loss with that host is no outage.
         if !state.runs_everywhere(&id.vm) {
             loss.outages.push((id.clone(), outage));
         }
@@ -255,14 +328,22 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
     queue
 }
 
+/// Returns why an instance finds no node after the loss of `gone`.
+///
+/// A lack of capacity names the closest node only if `is_detailed`, because that requires a scan of all nodes.
 fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detailed: bool) -> Outage {
     let state = search.state;
     let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
     let request = Request::of(state, id, &spec);
+
     let standby = state.failover_standby(id).map(|standby| standby.node);
-    if let Some(node) = standby.filter(|node| state.nodes()[node].info.as_ref().is_some_and(|info| info.is_disk_full)) {
+    if let Some(node) = standby
+        && state.nodes()[&node].info.as_ref().is_some_and(|info| info.is_disk_full)
+    {
         return Outage::NoEligibleHost(Some((node, UnfitReason::DiskFull)));
     }
+
+    // Among the nodes that would do if they were empty, find the roomiest, and the first that the rules exclude.
     let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
     let mut roomiest: Option<Room> = None;
     let mut excluded = None;
@@ -277,25 +358,49 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
         }
         if roomiest.is_some() && !is_detailed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    if let Some(room) = roomiest {
-        let info = state.nodes()[&room.node].info.as_ref();
-        let needs = request.resources;
-        let growth = needs.saturating_sub(state.kept_for(id, room.node));
-        let reason = info.and_then(|info| check_capacity(info, needs.cpus, growth, room.available(), &mut Err).err());
-        return Outage::NoCapacity(reason.filter(|_| is_detailed).map(|reason| (room.node, reason)));
+
+    match (roomiest, excluded) {
+        (Some(room), _) if is_detailed => Outage::NoCapacity(missing_capacity(state, id, request.resources, &room)),
+        (Some(_), _) => Outage::NoCapacity(None),
+        (None, Some(node)) => {
+            let violated = ranking.neighbours.check(node, ranking.role, &mut Err).err();
+            Outage::NoEligibleHost(violated.map(|reason| (node, reason)))
+        }
+        (None, None) => Outage::NoEligibleHost(closest_unfit_node(search, id, &request, gone, standby)),
     }
-    if let Some(node) = excluded {
-        return Outage::NoEligibleHost(
-            ranking.neighbours.check(node, ranking.role, &mut Err).err().map(|reason| (node, reason)),
-        );
+}
+
+/// Returns the node of `room`, with the resource that it lacks for an instance.
+fn missing_capacity(state: &State, id: &InstanceId, needs: Resources, room: &Room) -> Option<(NodeId, UnfitReason)> {
+    let info = state.nodes()[&room.node].info.as_ref()?;
+    let growth = needs.saturating_sub(state.kept_for(id, room.node));
+    let reason = check_capacity(info, needs.cpus, growth, room.available(), &mut Err).err()?;
+    Some((room.node, reason))
+}
+
+/// Returns the node that comes closest to running an instance, with its reason. If it has a standby, only that counts.
+fn closest_unfit_node(
+    search: &Search<'_>,
+    id: &InstanceId,
+    request: &Request,
+    gone: NodeId,
+    standby: Option<NodeId>,
+) -> Option<(NodeId, UnfitReason)> {
+    let state = search.state;
+    let mut first = None;
+    for &node in state.nodes().keys() {
+        if node == gone || standby.is_some_and(|standby| standby != node) || state.is_witness(node) {
+            continue;
+        }
+        let Err(reason) = search.capacity.check_instance(state, id, node, request, &mut Err) else { continue };
+
+        // A node that lacks only the runner comes closest. If no node lacks the runner, the first is as good as any.
+        if matches!(reason, UnfitReason::NoRunner(_)) || request.requirements.scarce_runner.is_none() {
+            return Some((node, reason));
+        }
+        first.get_or_insert((node, reason));
     }
-    let others = state.nodes().keys().copied().filter(|node| *node != gone && standby.is_none_or(|only| only == *node));
-    let check = |node| Some((node, search.capacity.check_instance(state, id, node, &request, &mut Err).err()?));
-    let mut reasons = others.filter(|node| !state.is_witness(*node)).filter_map(check);
-    // A node that lacks only the runner comes closest.
-    let lacks_runner = |(_, reason): &(NodeId, UnfitReason)| matches!(reason, UnfitReason::NoRunner(_));
-    let closest = request.requirements.scarce_runner.as_ref().and_then(|_| reasons.clone().find(lacks_runner));
-    Outage::NoEligibleHost(closest.or_else(|| reasons.next()))
+    first
 }
 
 /// Returns the part of `request` that a node has available, in thousandths of the scarcest resource.

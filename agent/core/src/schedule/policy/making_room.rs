@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use blixard_model::command::{InstancePhase, RelocationReason};
 use blixard_model::manifest::VmSpec;
-use blixard_model::types::{InstanceId, NodeId, VmName};
+use blixard_model::types::{InstanceId, NodeId};
 
 use super::relocation::{self, Relocation};
 use crate::schedule::maintenance::budget::Budget;
@@ -51,11 +51,14 @@ impl Goal<'_> {
     /// Moves instances until `node` can run the pending one: first those in its way, and then its anchors.
     fn clear(&self, search: &mut Search<'_>, budget: &mut Budget<'_>, node: NodeId) -> Option<Vec<Relocation>> {
         let state = search.state;
+
+        // Only running instances are moved, so a standby or an unplaced instance that holds the node rules it out.
         let neighbours = Neighbours::of(state, &search.tentative, self.id);
-        let excluded = state.anti_affine_vms(&self.id.vm);
         if neighbours.conflict(node, self.role).is_some_and(|(tenancy, _)| tenancy < Tenancy::Leaving) {
             return None;
         }
+
+        // The anchors that are elsewhere must come to the node, and need room there too.
         let mut needed = Request { requirements: self.request.requirements.clone(), resources: self.request.resources };
         let mut joining = Vec::new();
         for (vm, _) in neighbours.anchors().iter().filter(|(_, nodes)| !nodes.contains(&node)) {
@@ -63,28 +66,57 @@ impl Goal<'_> {
             needed.resources = needed.resources.checked_add(anchor.placement.reserved)?;
             joining.push(anchor);
         }
+
         let mut moves = Vec::new();
+        let excluded = state.anti_affine_vms(&self.id.vm);
         for other in state.placed_on(node).filter(|other| excluded.contains(&other.vm)) {
             moves.push(self.evict(search, budget, &Movable::of(search, other)?)?);
         }
-        let is_anchor = |vm: &VmName| anchors(state, &self.id.vm).any(|anchor| anchor == vm);
-        let others = state.placed_on(node).filter(|other| !is_anchor(&other.vm));
-        let mut others: Vec<_> = others.filter_map(|other| Movable::of(search, other)).collect();
-        others.sort_by_key(|other| Reverse(other.placement.reserved.memory_mib));
-        while is_short(search, self.id, node, &needed)? {
-            // The smallest instance that suffices, or else the largest.
-            let suffices = |other: &Movable<'_>| {
-                let left = needed.resources.saturating_sub(other.placement.reserved);
-                left.fits_in(search.capacity.available(node))
-            };
-            let position = others.iter().rposition(suffices).or((!others.is_empty()).then_some(0))?;
-            moves.extend(self.evict(search, budget, &others.remove(position)));
-        }
+
+        moves.extend(self.free_capacity(search, budget, node, &needed)?);
+
         for anchor in joining {
-            let fits = search.fits(anchor.id, node, &Request::of(state, anchor.id, &anchor.spec), Role::Free);
-            moves.push(fits.then(|| self.relocate(search, budget, &anchor, node))??);
+            if !search.fits(anchor.id, node, &Request::of(state, anchor.id, &anchor.spec), Role::Free) {
+                return None;
+            }
+            moves.push(self.relocate(search, budget, &anchor, node)?);
         }
+
         (1..=self.max_moves).contains(&moves.len()).then_some(moves)
+    }
+
+    /// Moves instances away from `node` until it has the capacity for `needed`. The pending instance's anchors stay.
+    fn free_capacity(
+        &self,
+        search: &mut Search<'_>,
+        budget: &mut Budget<'_>,
+        node: NodeId,
+        needed: &Request,
+    ) -> Option<Vec<Relocation>> {
+        let state = search.state;
+        let mut movable: Vec<Movable<'_>> = Vec::new();
+        for other in state.placed_on(node) {
+            if !anchors(state, &self.id.vm).any(|anchor| *anchor == other.vm) {
+                movable.extend(Movable::of(search, other));
+            }
+        }
+        movable.sort_by_key(|other| Reverse(other.placement.reserved.memory_mib));
+
+        let mut moves = Vec::new();
+        while is_short(search, self.id, node, needed)? {
+            if movable.is_empty() {
+                return None;
+            }
+
+            // Take the smallest instance that suffices, or else the largest.
+            let available = search.capacity.available(node);
+            let sufficient = movable
+                .iter()
+                .rposition(|other| needed.resources.saturating_sub(other.placement.reserved).fits_in(available));
+            let other = movable.remove(sufficient.unwrap_or(0));
+            moves.extend(self.evict(search, budget, &other));
+        }
+        Some(moves)
     }
 
     fn evict(&self, search: &mut Search<'_>, budget: &mut Budget<'_>, other: &Movable<'_>) -> Option<Relocation> {
@@ -141,7 +173,11 @@ struct Movable<'a> {
 impl<'a> Movable<'a> {
     fn of(search: &Search<'a>, id: &'a InstanceId) -> Option<Self> {
         let state = search.state;
-        let placement = relocation::settled_placement(state, id).filter(|_| !search.is_selected(id))?;
+        if search.is_selected(id) {
+            return None;
+        }
+
+        let placement = relocation::settled_placement(state, id)?;
         let spec = state.desired_spec(id).filter(|spec| placement.matches_spec(id, spec))?;
         let is_free = spec.host.is_none() && spec.disk_mib == 0 && !state.runs_everywhere(&id.vm);
         (is_free && placement.phase == InstancePhase::Running && !is_followed(state, id, placement.node))

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, NodeId, Priority, Resources};
 
 use crate::schedule::maintenance::budget::Budget;
@@ -42,10 +43,36 @@ pub(crate) fn select<'a>(
     gone: &BTreeSet<InstanceId>,
 ) -> Option<Preemption<'a>> {
     let state = search.state;
-    // A standby has its capacity reserved.
-    let spec = state.desired_spec(id).filter(|spec| state.standby(id).is_none() && search.is_startable(id, spec))?;
+    // A standby has its capacity reserved, so an instance with one needs no victims.
+    if state.standby(id).is_some() {
+        return None;
+    }
+    let spec = state.desired_spec(id).filter(|spec| search.is_startable(id, spec))?;
     let request = Request::of(state, id, &spec);
-    let home = state.required_node(id, &spec);
+
+    let (node, victims) = shortages(search, id, &spec, &request, nominated, gone)
+        .into_iter()
+        .filter_map(|shortage| Some((shortage.room.node, shortage.victims(search, budget)?)))
+        .min_by_key(|(_, victims)| cost(victims))?;
+
+    let victims: Vec<_> = victims.into_iter().map(|victim| (victim.id, victim.placement)).collect();
+    let ids: Vec<_> = victims.iter().map(|(id, _)| (*id).clone()).collect();
+    budget.take_all(&ids).then_some(Preemption { node, request: request.resources, victims })
+}
+
+/// Returns up to [`MAX_NODES`] nodes that could run an instance if all their possible victims stopped.
+///
+/// `nominated` and `gone` are as for [`select`].
+fn shortages<'a>(
+    search: &mut Search<'a>,
+    id: &InstanceId,
+    spec: &VmSpec,
+    request: &Request,
+    nominated: &[(NodeId, Resources)],
+    gone: &BTreeSet<InstanceId>,
+) -> Vec<Shortage<'a>> {
+    let state = search.state;
+    let home = state.required_node(id, spec);
     let ranking = search.ranking(id, if home.is_some() { Role::Bound } else { Role::Free }, None);
     let is_victim = |other: &InstanceId| {
         state.placed_priority(other) < spec.priority
@@ -54,28 +81,28 @@ pub(crate) fn select<'a>(
             && !gone.contains(other)
             && !state.is_migrating(other)
     };
-    let mut rooms = Vec::new();
+
+    let mut found = Vec::new();
     let mut instances = 0;
-    search.visit_suitable(&request, Resources::default(), |room, _| {
+    search.visit_suitable(request, Resources::default(), |room, _| {
         let is_free = nominated.iter().all(|(node, _)| *node != room.node);
         if is_free && home.is_none_or(|home| home == room.node) && ranking.neighbours.allows(room.node, ranking.role) {
             instances += state.placed_on(room.node).count();
             let disk_mib = request.resources.disk_mib.saturating_sub(state.existing_volumes_mib(id, room.node));
-            rooms.extend(Shortage::on(state, *room, Resources { disk_mib, ..request.resources }, is_victim));
+            found.extend(Shortage::on(state, *room, Resources { disk_mib, ..request.resources }, is_victim));
         }
-        if rooms.len() < MAX_NODES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if found.len() < MAX_NODES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
+
     search.examined += instances / INSTANCES_PER_UNIT;
-    let options =
-        rooms.into_iter().filter_map(|shortage| Some((shortage.room.node, shortage.victims(search, budget)?)));
-    let cost = |victims: &[Victim<'_>]| {
-        let highest = victims.iter().map(|victim| victim.priority).max();
-        (highest, victims.iter().filter(|victim| victim.stays_down).count(), victims.len())
-    };
-    let (node, victims) = options.min_by_key(|(_, victims)| cost(victims))?;
-    let victims: Vec<_> = victims.into_iter().map(|victim| (victim.id, victim.placement)).collect();
-    let ids: Vec<_> = victims.iter().map(|(id, _)| (*id).clone()).collect();
-    budget.take_all(&ids).then_some(Preemption { node, request: request.resources, victims })
+    found
+}
+
+/// Returns the cost of stopping `victims`. Lower is better, and earlier parts outweigh later ones.
+fn cost(victims: &[Victim<'_>]) -> (Option<Priority>, usize, usize) {
+    let highest_priority = victims.iter().map(|victim| victim.priority).max();
+    let staying_down = victims.iter().filter(|victim| victim.stays_down).count();
+    (highest_priority, staying_down, victims.len())
 }
 
 struct Victim<'a> {
@@ -85,6 +112,13 @@ struct Victim<'a> {
     priority: Priority,
     /// Whether no other node could run it.
     stays_down: bool,
+}
+
+impl Victim<'_> {
+    /// Returns the key by which victims are sorted, the preferred one first.
+    fn order(&self) -> (Priority, bool, Reverse<u64>) {
+        (self.priority, self.stays_down, Reverse(self.placement.reserved.memory_mib))
+    }
 }
 
 /// Returns the highest priority among an instance and those on its node that would have to follow it.
@@ -143,19 +177,20 @@ impl<'a> Shortage<'a> {
     fn victims(self, search: &mut Search<'a>, budget: &Budget<'a>) -> Option<Vec<Victim<'a>>> {
         let Self { mut room, needed, mut candidates } = self;
         let fits = |room: Room| needed.fits_in(room.available());
-        let order =
-            |victim: &Victim<'_>| (victim.priority, victim.stays_down, Reverse(victim.placement.reserved.memory_mib));
         if fits(room) {
             return Some(Vec::new());
         }
-        candidates.sort_by_key(order);
+
+        // A search for another node is expensive, so only the preferred candidates get one. The rest count as down.
+        candidates.sort_by_key(Victim::order);
         for victim in candidates.iter_mut().take(MAX_RELOCATED_VICTIMS) {
             victim.stays_down = search.try_out(|search| {
                 search.close(room.node);
                 search.for_instance(victim.id).is_none()
             });
         }
-        candidates.sort_by_key(order);
+        candidates.sort_by_key(Victim::order);
+
         let mut budget = budget.clone();
         let mut victims = Vec::new();
         for victim in candidates {
@@ -164,6 +199,7 @@ impl<'a> Shortage<'a> {
                 victims.push(victim);
             }
         }
+
         // A later victim may have made an earlier one unnecessary.
         for at in (0..victims.len()).rev() {
             let without = room.taken(Resources { disk_mib: 0, ..victims[at].placement.reserved });
@@ -172,6 +208,7 @@ impl<'a> Shortage<'a> {
                 victims.remove(at);
             }
         }
+
         fits(room).then_some(victims)
     }
 }

@@ -16,7 +16,7 @@ use crate::schedule::maintenance::migrations::{blocked_reason, live_mode, target
 use crate::schedule::placement::capacity::Room;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{Role, anchors, dependents};
-use crate::schedule::placement::ranking::Rank;
+use crate::schedule::placement::ranking::{Rank, Ranking, Spread};
 use crate::schedule::placement::unfit::Request;
 use crate::state::{Placement, Rollout, State};
 
@@ -86,78 +86,143 @@ pub(crate) fn find(
     goal: Goal<'_>,
 ) -> Option<Relocation> {
     let state = search.state;
-    let from = placement.node;
     search.examined += state.scheduling_surcharge(&id.vm);
-    // An instance with a postponed update would get it by a restart elsewhere.
+
+    // An instance with a postponed update would get it by a restart elsewhere, so only a rule may move it.
     let spec = state.desired_spec(id).filter(|spec| matches!(goal, Goal::Rule) || placement.matches_spec(id, spec))?;
     let is_in_group = anchors(state, &id.vm).next().is_some() || !dependents(state, &id.vm).is_empty();
     if spec.host.is_some() || (is_in_group && matches!(goal, Goal::Rebalance(_))) || !search.is_startable(id, &spec) {
         return None;
     }
-    let avoided = state.instances()[id].avoided_node(spec.runners.get(usize::from(id.replica)));
-    let ranking = search.ranking(id, Role::Free, avoided);
-    let mut spread = search.spread(&id.vm);
-    spread.remove(from);
-    let request = Request::of(state, id, &spec);
-    let source = search.capacity.room(from)?;
-    let rank_on = |room: Room| ranking.rank(&spread, room.node, &state.nodes()[&room.node], room.available());
-    let own = Rank { is_avoided: false, ..rank_on(source) };
-    let standby = ready_standby(search, id).map(|room| (rank_on(room), room));
-    let may_copy = !matches!(goal, Goal::Rebalance(_)) && (spec.volumes.is_replicated() || spec.volumes.move_on_drain);
-    let is_free = placement.request.disk_mib == 0 || (may_copy && state.instances()[id].volumes().exist);
-    let mut best = |accepts: &dyn Fn(&Room) -> bool| {
-        let is_new = |room: &Room| room.node != from && state.standby(id).is_none_or(|copy| copy.node != room.node);
-        let other = is_free.then(|| search.best(&request, &ranking, &spread, |room| is_new(room) && accepts(room)));
-        let standby = standby.filter(|(_, room)| accepts(room)).map(|(rank, room)| (rank, room.node));
-        standby.into_iter().chain(other.flatten()).min_by_key(|(rank, _)| *rank)
-    };
-    let better = (matches!(goal, Goal::Rule) || own > Rank::default()).then(|| best(&|_| true)).flatten();
-    let (to, reason) = match (goal, better) {
-        (Goal::Rule, found) => (found?.1, RelocationReason::Rule),
-        (_, Some((rank, to))) if rank < own && rank.crowding < own.crowding => (to, RelocationReason::Spread),
-        (_, Some((rank, to))) if rank < own => (to, RelocationReason::Preference),
-        (Goal::Failback, _) => return None,
-        (Goal::Rebalance(loads), _) => {
-            let equal =
-                |accepts: &dyn Fn(&Room) -> bool| best(accepts).filter(|(rank, _)| *rank <= own).map(|(_, to)| to);
-            even_out(state, id, placement, source, loads, equal)?
+
+    let targets = Targets::of(search, id, placement, &spec, goal)?;
+    let (to, reason) = match goal {
+        Goal::Rule => {
+            let (_, to) = targets.best(search, |_| true)?;
+            (to, RelocationReason::Rule)
+        }
+        Goal::Failback => targets.better(search)?,
+        Goal::Rebalance(loads) => {
+            targets.better(search).or_else(|| even_out(search, &targets, id, placement, loads))?
         }
     };
-    Some(Relocation {
-        instance: id.clone(),
-        from,
-        to,
-        reason,
-        is_live: is_live(state, id, placement, &spec, to)?,
-        enables: None,
-    })
+
+    let is_live = is_live(state, id, placement, &spec, to)?;
+    Some(Relocation { instance: id.clone(), from: placement.node, to, reason, is_live, enables: None })
+}
+
+/// The nodes to which one instance could move, and how they compare with its own.
+struct Targets<'a> {
+    source: Room,
+    source_rank: Rank,
+    /// The node of the instance's standby, whatever the state of its copy.
+    standby: Option<NodeId>,
+    /// See [`ready_standby`].
+    ready_standby: Option<(Rank, Room)>,
+    /// Whether nodes without a copy count too, because the instance has no volumes or they may be copied.
+    is_free: bool,
+    request: Request,
+    ranking: Ranking<'a>,
+    spread: Spread<'a>,
+}
+
+impl<'a> Targets<'a> {
+    fn of(
+        search: &mut Search<'a>,
+        id: &InstanceId,
+        placement: &Placement,
+        spec: &VmSpec,
+        goal: Goal<'_>,
+    ) -> Option<Self> {
+        let state = search.state;
+        let instance = &state.instances()[id];
+
+        let avoided = instance.avoided_node(spec.runners.get(usize::from(id.replica)));
+        let ranking = search.ranking(id, Role::Free, avoided);
+        let mut spread = search.spread(&id.vm);
+        spread.remove(placement.node);
+        let rank_on = |room: Room| ranking.rank(&spread, room.node, &state.nodes()[&room.node], room.available());
+
+        let source = search.capacity.room(placement.node)?;
+        let may_copy =
+            !matches!(goal, Goal::Rebalance(_)) && (spec.volumes.is_replicated() || spec.volumes.move_on_drain);
+        Some(Self {
+            source,
+            source_rank: Rank { is_avoided: false, ..rank_on(source) },
+            standby: state.standby(id).map(|standby| standby.node),
+            ready_standby: ready_standby(search, id).map(|room| (rank_on(room), room)),
+            is_free: placement.request.disk_mib == 0 || (may_copy && instance.volumes().exist),
+            request: Request::of(state, id, spec),
+            ranking,
+            spread,
+        })
+    }
+
+    /// Returns the target with the best rank among those that `accepts`. The standby wins a tie.
+    fn best(&self, search: &mut Search<'a>, accepts: impl Fn(&Room) -> bool) -> Option<(Rank, NodeId)> {
+        let standby = self.ready_standby.filter(|(_, room)| accepts(room)).map(|(rank, room)| (rank, room.node));
+        if !self.is_free {
+            return standby;
+        }
+
+        let other = search.best(&self.request, &self.ranking, &self.spread, |room| {
+            room.node != self.source.node && Some(room.node) != self.standby && accepts(room)
+        });
+        standby.into_iter().chain(other).min_by_key(|(rank, _)| *rank)
+    }
+
+    /// Returns a target that suits the instance better than its own node, and in which respect.
+    fn better(&self, search: &mut Search<'a>) -> Option<(NodeId, RelocationReason)> {
+        // No node can beat a perfect rank, so the search is not needed.
+        if self.source_rank == Rank::default() {
+            return None;
+        }
+
+        let (rank, to) = self.best(search, |_| true)?;
+        if rank >= self.source_rank {
+            None
+        } else if rank.crowding < self.source_rank.crowding {
+            Some((to, RelocationReason::Spread))
+        } else {
+            Some((to, RelocationReason::Preference))
+        }
+    }
+
+    /// Returns the best target that `accepts`, if it suits the instance at least as well as its own node.
+    fn as_good(&self, search: &mut Search<'a>, accepts: impl Fn(&Room) -> bool) -> Option<NodeId> {
+        let (rank, to) = self.best(search, accepts)?;
+        (rank <= self.source_rank).then_some(to)
+    }
 }
 
 /// Returns the standby of an instance, if the instance could move there without waiting for a copy.
 fn ready_standby(search: &Search<'_>, id: &InstanceId) -> Option<Room> {
     let standby = search.state.standby(id).filter(|standby| standby.copy == CopyState::InSync)?;
-    search.capacity.room(standby.node).filter(|_| search.fits_on_standby(id))
+    if search.fits_on_standby(id) { search.capacity.room(standby.node) } else { None }
 }
 
-/// Returns a target that relieves the source. `equal` finds an accepted node that suits the instance as well.
-fn even_out(
-    state: &State,
+/// Returns a target that relieves the source, and suits the instance as well.
+fn even_out<'a>(
+    search: &mut Search<'a>,
+    targets: &Targets<'a>,
     id: &InstanceId,
     placement: &Placement,
-    source: Room,
     loads: &Loads,
-    mut equal: impl FnMut(&dyn Fn(&Room) -> bool) -> Option<NodeId>,
 ) -> Option<(NodeId, RelocationReason)> {
+    let state = search.state;
+    let source = targets.source;
+
     let load = loads.instances.get(id).copied().unwrap_or_default();
     let source_load = loads.level(state, source.node, 0);
     let load_after = |room: &Room| loads.level(state, room.node, load);
     let relieves = load * 10 >= loads.nodes.get(&source.node).copied().unwrap_or_default();
     if source_load >= BUSY
         && relieves
-        && let Some(to) = equal(&|room| load_after(room) + MARGIN <= source_load)
+        && let Some(to) = targets.as_good(search, |room| load_after(room) + MARGIN <= source_load)
     {
         return Some((to, RelocationReason::Load));
     }
+
     // The reservation of an instance with volumes stays behind, for its standby.
     let before = u64::from(source.utilisation());
     let helps =
@@ -165,10 +230,11 @@ fn even_out(
     if !helps || state.settings().scheduling.strategy == Strategy::Pack {
         return None;
     }
+
     let evens = |room: &Room| {
         u64::from(room.taken(placement.reserved).utilisation()) + MARGIN <= before && load_after(room) < BUSY
     };
-    equal(&evens).map(|to| (to, RelocationReason::Balance))
+    targets.as_good(search, evens).map(|to| (to, RelocationReason::Balance))
 }
 
 /// Returns whether the instance would migrate live or restart, or `None` if it must be live and cannot be.

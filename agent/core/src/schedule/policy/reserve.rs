@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use blixard_model::command::{Command, SchedulingDecision};
-use blixard_model::types::{InstanceId, NodeId};
+use blixard_model::types::{InstanceId, NodeId, Resources};
 
 use super::loss::{self, Outage};
 use crate::membership::Voters;
@@ -44,6 +44,7 @@ impl Reserve {
         let mut decisions = Vec::new();
         search.reserve_for_moves();
         let budget = search.examined.saturating_add(budget);
+
         while !self.is_finished && search.examined < budget {
             let (batch, last) = search.try_out(|search| self.batch(search, clock, budget));
             let Some((first, _)) = batch.first() else {
@@ -51,6 +52,7 @@ impl Reserve {
                 self.after = last;
                 continue;
             };
+
             match self.endangered_node(search, &batch, clock, budget) {
                 Check::Unfinished => {
                     self.batch_size = batch.len();
@@ -84,26 +86,31 @@ impl Reserve {
         budget: usize,
     ) -> (Vec<(InstanceId, NodeId)>, Option<QueuePosition>) {
         let state = search.state;
-        let mut batch = Vec::new();
-        let mut last = None;
+
         // The search expects these VMs on nodes where they are not yet, so nothing may follow them there.
         let moving = search.tentative.nodes.keys().filter(|id| state.instances()[*id].placement.is_some());
         let moving: BTreeSet<_> = moving.map(|id| id.vm.clone()).collect();
         let is_new = |id: &InstanceId| {
             state.is_queued(id) && state.needs_admission(id) && !anchors(state, &id.vm).any(|vm| moving.contains(vm))
         };
+
+        let mut batch = Vec::new();
+        let mut last = None;
         for (order, id) in state.unplaced_instances(self.after.as_ref()) {
             // An instance that was deferred before will probably be again, so it is checked alone.
             let is_alone = deferring_node(state, id).is_some();
             if is_alone && !batch.is_empty() {
                 break;
             }
+
             search.examined += 1;
             last = Some((order, id.clone()));
             if is_new(id) && !search.is_selected(id) {
                 batch.extend(placing::select_group(search, id, Some(clock), None, is_new).into_iter().flatten());
             }
-            if batch.len() >= if is_alone { 1 } else { self.batch_size } || search.examined >= budget {
+
+            let max_size = if is_alone { 1 } else { self.batch_size };
+            if batch.len() >= max_size || search.examined >= budget {
                 break;
             }
         }
@@ -119,46 +126,77 @@ impl Reserve {
         budget: usize,
     ) -> Check {
         let state = search.state;
-        let shortage = |search: &mut Search<'_>, node| {
-            let outages = loss::estimate(search, node, clock).outages.into_iter();
-            let short = outages.filter(|(_, outage)| matches!(outage, Outage::NoCapacity(_) | Outage::Preempted(_)));
-            short.map(|(id, _)| id).collect::<BTreeSet<_>>()
-        };
-        let requests: Vec<_> =
-            batch.iter().filter_map(|(id, node)| Some((id, *node, state.request(&state.desired_spec(id)?)))).collect();
-        // The node that has deferred an instance before is the most likely to do so again.
-        let suspect = deferring_node(state, &batch[0].0).filter(|_| self.checked.is_none());
+        let trial = Trial::of(state, batch, clock);
+        let deferred_by = deferring_node(state, &batch[0].0);
         let checked = self.checked.take();
-        let servers = Voters::assumed(state);
-        // An instance that was deferred is not admitted merely because a server is rebooting.
-        let awaits_servers = servers.nodes.len() > 2 && deferring_node(state, &batch[0].0).is_some();
-        let remaining = state.nodes().keys().copied().filter(|node| Some(*node) > checked);
+
         // Selecting the batch may have used up the budget, and each slice must make progress.
         let budget = budget.max(search.examined.saturating_add(MAX_BATCH));
-        for (node, is_in_order) in
-            suspect.map(|node| (node, false)).into_iter().chain(remaining.map(|node| (node, true)))
+
+        // Nothing fails over without a quorum, so a reserve would protect nothing. But an instance that was deferred is
+        // not admitted merely because a server is rebooting.
+        let servers = Voters::assumed(state);
+        let awaits_servers = servers.nodes.len() > 2 && deferred_by.is_some();
+        let needs_reserve = |node: NodeId| awaits_servers || !servers.breaks_quorum(state, |other| other == node);
+
+        // The node that has deferred an instance before is the most likely to do so again, so it is checked first.
+        if checked.is_none()
+            && let Some(node) = deferred_by
+            && needs_reserve(node)
+            && trial.worsens_loss_of(search, node)
         {
-            // Nothing fails over without a quorum, so a reserve would protect nothing.
-            if !awaits_servers && servers.breaks_quorum(state, |other| other == node) {
+            return Check::Failed(node);
+        }
+
+        for &node in state.nodes().keys() {
+            if Some(node) <= checked || !needs_reserve(node) {
                 continue;
             }
-            search.examined += 1 + batch.len() / 8;
-            let with_batch = search.try_out(|search| {
-                for (id, node, request) in &requests {
-                    search.select(id, *node, *request);
-                }
-                shortage(search, node)
-            });
-            if !with_batch.is_empty() && !with_batch.is_subset(&shortage(search, node)) {
+            if trial.worsens_loss_of(search, node) {
                 return Check::Failed(node);
             }
-            if is_in_order && search.examined >= budget {
+            if search.examined >= budget {
                 self.checked = Some(node);
                 return Check::Unfinished;
             }
         }
         Check::Passed
     }
+}
+
+/// A batch whose effect on the loss of each node is estimated.
+struct Trial<'a> {
+    selections: Vec<(&'a InstanceId, NodeId, Resources)>,
+    /// The work of selecting the batch once, in units of the scheduler's budget.
+    cost: usize,
+    clock: Clock,
+}
+
+impl<'a> Trial<'a> {
+    fn of(state: &State, batch: &'a [(InstanceId, NodeId)], clock: Clock) -> Self {
+        let selections =
+            batch.iter().filter_map(|(id, node)| Some((id, *node, state.request(&state.desired_spec(id)?)))).collect();
+        Self { selections, cost: 1 + batch.len() / 8, clock }
+    }
+
+    /// Returns whether the loss of `gone` would leave an instance without capacity only if the batch were placed.
+    fn worsens_loss_of(&self, search: &mut Search<'_>, gone: NodeId) -> bool {
+        search.examined += self.cost;
+        let with_batch = search.try_out(|search| {
+            for &(id, node, request) in &self.selections {
+                search.select(id, node, request);
+            }
+            without_capacity(search, gone, self.clock)
+        });
+        !with_batch.is_empty() && !with_batch.is_subset(&without_capacity(search, gone, self.clock))
+    }
+}
+
+/// Returns the instances that the loss of `gone` would leave down for lack of capacity.
+fn without_capacity(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> BTreeSet<InstanceId> {
+    let outages = loss::estimate(search, gone, clock).outages.into_iter();
+    let short = outages.filter(|(_, outage)| matches!(outage, Outage::NoCapacity(_) | Outage::Preempted(_)));
+    short.map(|(id, _)| id).collect()
 }
 
 fn deferring_node(state: &State, id: &InstanceId) -> Option<NodeId> {

@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use blixard_model::command::{Command, InstancePhase, RelocationReason, SchedulingDecision};
 use blixard_model::replication::StandbyDecision;
-use blixard_model::types::InstanceId;
+use blixard_model::types::{InstanceId, NodeId};
 
 use super::new_cluster::LateHosts;
 use super::relocation::{self, Goal, Loads, Relocation};
@@ -53,7 +53,7 @@ impl Sweep {
 
     /// Returns the sweep of the next pass.
     pub fn continued(&self) -> Self {
-        let after = self.after.clone().filter(|_| !self.is_finished);
+        let after = if self.is_finished { None } else { self.after.clone() };
         Self {
             is_stale: after.is_some(),
             after,
@@ -120,6 +120,7 @@ fn decide(
 ) -> Result<Option<Command>, Postponed> {
     let state = search.state;
     let Some(placement) = relocation::settled_placement(state, id) else { return Ok(None) };
+
     if state.rules(&id.vm).is_some() {
         let neighbours = search.ranking(id, Role::Bound, None).neighbours;
         if neighbours.violation(placement.node).is_some() {
@@ -129,30 +130,51 @@ fn decide(
             return Ok(Some(decision));
         }
     }
+
     if !is_quiet
         || placement.phase != InstancePhase::Running
         || state.scheduling_record(id).chosen_node == Some(placement.node)
     {
         return Ok(None);
     }
-    let fails_back = state.rules(&id.vm).is_some_and(|rules| rules.failback);
-    let failback = fails_back.then(|| relocation::find(search, id, placement, Goal::Failback)).flatten();
-    let found = failback.or_else(|| late_hosts.find_move(search, id, placement));
-    let Some(found) = found.or_else(|| rebalance(search, id, placement)) else { return Ok(None) };
-    let target = (state.node_liveness(found.to).map(|liveness| liveness.since), state.nodes()[&found.to].booted_at);
-    let is_stable = [target.0, target.1].into_iter().flatten().all(|since| clock.least_elapsed_ms(since) >= STABLE_MS);
+    let Some(found) = optional_move(search, id, placement, late_hosts) else { return Ok(None) };
+
     let is_ready = state.vm(&id.vm).is_some_and(|vm| readiness(state, id, &vm.spec, clock) == Readiness::Ready);
-    if is_stable && is_ready { start(state, found, placement, clock).map(Some) } else { Err(Postponed) }
+    if !is_ready || !is_stable(state, found.to, clock) {
+        return Err(Postponed);
+    }
+    start(state, found, placement, clock).map(Some)
+}
+
+/// Returns a move that no required rule demands: a failback, a move to a late host, or one for spread or balance.
+fn optional_move(
+    search: &mut Search<'_>,
+    id: &InstanceId,
+    placement: &Placement,
+    late_hosts: LateHosts,
+) -> Option<Relocation> {
+    let fails_back = search.state.rules(&id.vm).is_some_and(|rules| rules.failback);
+    if fails_back && let Some(found) = relocation::find(search, id, placement, Goal::Failback) {
+        return Some(found);
+    }
+    late_hosts.find_move(search, id, placement).or_else(|| rebalance(search, id, placement))
+}
+
+/// Returns whether a node has been up and reachable for long enough to receive an optional move.
+fn is_stable(state: &State, node: NodeId, clock: Clock) -> bool {
+    let reachable_since = state.node_liveness(node).map(|liveness| liveness.since);
+    let booted_at = state.nodes()[&node].booted_at;
+    [reachable_since, booted_at].into_iter().flatten().all(|since| clock.least_elapsed_ms(since) >= STABLE_MS)
 }
 
 /// Returns a move for spread or balance that causes no outage.
 fn rebalance(search: &mut Search<'_>, id: &InstanceId, placement: &Placement) -> Option<Relocation> {
     let state = search.state;
-    let found = state
-        .settings()
-        .scheduling
-        .rebalance
-        .then(|| relocation::find(search, id, placement, Goal::Rebalance(&Loads::default())))??;
+    if !state.settings().scheduling.rebalance {
+        return None;
+    }
+
+    let found = relocation::find(search, id, placement, Goal::Rebalance(&Loads::default()))?;
     let others_serve = || state.vm(&id.vm).is_some_and(|vm| vm.spec.max_unavailable() < vm.spec.runners.len());
     (found.is_live || others_serve()).then_some(found)
 }

@@ -33,11 +33,13 @@ impl Rollouts<'_> {
             ReplicaPhase::Ready { prior_restarts, .. } => (None, prior_restarts),
             ReplicaPhase::Pending | ReplicaPhase::PendingNoRollback => return None,
         };
+
         let placement = instance.placement.as_deref();
         let Some(placement) = placement.filter(|placement| placement.matches_spec(id, spec)) else {
             let fits_nowhere = self.fits_nowhere(capacity, id, instance, spec, start?);
             return fits_nowhere.then(|| "does not fit on any host".to_owned());
         };
+
         if placement.stopping || !self.state.is_alive(placement.node) {
             return None;
         }
@@ -45,6 +47,7 @@ impl Rollouts<'_> {
         if phase == RolloutPhase::Probation && !is_on_probation {
             return None;
         }
+
         let exits = placement.restarts.saturating_sub(prior_restarts);
         let has_restarted =
             instance.replica_phase().probation().is_some_and(|probation| placement.restarts > probation.restarts);
@@ -105,20 +108,9 @@ impl Rollouts<'_> {
         start: Option<UpdateStart>,
         is_on_probation: bool,
     ) -> Option<String> {
-        // Time before the instance's update, or during which its host was unreachable, does not count.
-        let reachable = self.state.node_liveness(placement.node).map(|liveness| liveness.since);
-        let elapsed_ms = |since: Timestamp| {
-            let all = [Some(since), reachable, start.map(|start| start.at)].into_iter().flatten();
-            all.map(|since| self.clock.elapsed_ms(since)).min().unwrap_or_default()
-        };
-        // A VM that declares a long start or stop is not rolled back for using that time.
-        let declared = [spec.start_timeout_seconds, spec.stop_timeout_seconds].into_iter().flatten();
-        let ready_ms = READY_TIMEOUT_MS + declared.map(|seconds| u64::from(seconds.get()) * 1000).sum::<u64>();
-        let is_overdue = |since: Timestamp| {
-            let overrun_ms = elapsed_ms(since).checked_sub(ready_ms);
-            overrun_ms.is_some_and(|overrun_ms| !self.may_await_snapshot(placement, ready_ms, overrun_ms))
-        };
+        let ready_ms = ready_timeout_ms(spec);
         let message = &placement.message;
+
         match placement.health() {
             Health::Ready | Health::Stopped => None,
             Health::Paused | Health::WaitingForDisk if start.is_none() => None,
@@ -129,16 +121,42 @@ impl Rollouts<'_> {
                     None if is_on_probation => PROBATION_UNREADY_TIMEOUT_MS,
                     None => ready_ms,
                 };
-                // A check that flaps never stays in one phase for long.
-                let is_late = start.is_some() && is_overdue(placement.placed_at);
-                (is_late || elapsed_ms(placement.phase_since) >= timeout_ms).then(|| format!("is not ready: {message}"))
+                let unready_ms = self.counted_ms(placement, start, placement.phase_since);
+
+                // A check that flaps never stays in one phase for long, so the update as a whole has a timeout too.
+                let is_late = start.is_some() && self.is_overdue(placement, start, placement.placed_at, ready_ms);
+                (is_late || unready_ms >= timeout_ms).then(|| format!("is not ready: {message}"))
             }
             Health::Starting | Health::Reconfiguring | Health::Paused | Health::WaitingForDisk | Health::Exited(_) => {
                 let since = if start.is_some() { placement.placed_at } else { placement.phase_since };
+                if !self.is_overdue(placement, start, since, ready_ms) {
+                    return None;
+                }
+
                 let colon = if message.is_empty() { "" } else { ": " };
-                is_overdue(since).then(|| format!("was not ready after {} minutes{colon}{message}", ready_ms / 60_000))
+                Some(format!("was not ready after {} minutes{colon}{message}", ready_ms / 60_000))
             }
         }
+    }
+
+    /// Returns the time after `since` that counts towards an instance's timeouts.
+    ///
+    /// Time before the `start` of its update, or during which its host was unreachable, does not count.
+    fn counted_ms(&self, placement: &Placement, start: Option<UpdateStart>, since: Timestamp) -> u64 {
+        let mut counted_ms = self.clock.elapsed_ms(since);
+        if let Some(start) = start {
+            counted_ms = counted_ms.min(self.clock.elapsed_ms(start.at));
+        }
+        if let Some(liveness) = self.state.node_liveness(placement.node) {
+            counted_ms = counted_ms.min(self.clock.elapsed_ms(liveness.since));
+        }
+        counted_ms
+    }
+
+    /// Returns whether an instance has used up `ready_ms` after `since`, and no snapshot explains the delay.
+    fn is_overdue(&self, placement: &Placement, start: Option<UpdateStart>, since: Timestamp, ready_ms: u64) -> bool {
+        let counted_ms = self.counted_ms(placement, start, since);
+        counted_ms >= ready_ms && !self.may_await_snapshot(placement, ready_ms, counted_ms - ready_ms)
     }
 
     /// Returns whether a snapshot may explain why an instance is `overrun_ms` past its timeout of `ready_ms`.
@@ -158,6 +176,13 @@ impl Rollouts<'_> {
                     && self.clock.elapsed_ms(snapshot.started_at) >= overrun_ms
             })
     }
+}
+
+/// Returns the time that an instance of `spec` has to become ready.
+fn ready_timeout_ms(spec: &VmSpec) -> u64 {
+    // A VM that declares a long start or stop is not rolled back for using that time.
+    let declared = [spec.start_timeout_seconds, spec.stop_timeout_seconds].into_iter().flatten();
+    READY_TIMEOUT_MS + declared.map(|seconds| u64::from(seconds.get()) * 1000).sum::<u64>()
 }
 
 /// Returns whether the instance's last change of phase, or its last restart, was before the end of its probation.

@@ -70,37 +70,68 @@ impl Packing<'_> {
     /// Assigns the items in `open`. Returns false if that is impossible, or the budget is used up.
     fn assign(&mut self, open: Set) -> bool {
         *self.budget = self.budget.saturating_sub(self.items.len() * self.free.len());
+
         let closed = set_of(0..self.items.len()) & !open;
         if !members(closed).all(|item| self.may_meet_anchors(item, self.chosen[item], open)) {
             return false;
         }
+
         let options: Vec<(usize, Set)> = members(open).map(|item| (item, self.options(item, open))).collect();
         let Some(&(item, hosts)) = options.iter().min_by_key(|(_, hosts)| hosts.count_ones()) else { return true };
         if *self.budget == 0 || !self.has_enough_in_total(&options) {
             return false;
         }
-        let Item { request, replicas, .. } = self.items[item];
-        let mut order: Vec<_> = self.items[item].hosts.iter().copied().filter(|host| hosts & 1 << host != 0).collect();
-        order.sort_by_key(|host| (self.on_host[*host] & replicas).count_ones());
-        let is_twin =
-            |other: &usize| self.items[*other].request == request && self.allowed[*other] == self.allowed[item];
-        let twins = set_of(members(replicas & open).filter(is_twin));
+
+        let twins = self.twins(item, open);
         let allowed = self.allowed[item];
-        for host in order {
-            let before = self.free[host];
-            self.free[host] = before.saturating_sub(request);
-            self.on_host[host] |= 1 << item;
-            self.chosen[item] = host;
-            if self.assign(open & !(1 << item)) {
+        for host in self.best_first(item, hosts) {
+            if self.try_host(item, host, open) {
                 return true;
             }
-            self.free[host] = before;
-            self.on_host[host] &= !(1 << item);
-            // An equal replica would fail on this host too.
-            members(twins).for_each(|twin| self.allowed[twin] &= !(1 << host));
+
+            // An equal replica would fail on this host too, so it need not be tried there.
+            for twin in members(twins) {
+                self.allowed[twin] &= !(1 << host);
+            }
         }
-        members(twins).for_each(|twin| self.allowed[twin] = allowed);
+
+        for twin in members(twins) {
+            self.allowed[twin] = allowed;
+        }
         false
+    }
+
+    /// Puts an item on `host`, and assigns the rest of `open`. Takes the item off again if that fails.
+    fn try_host(&mut self, item: usize, host: usize, open: Set) -> bool {
+        let free_before = self.free[host];
+        self.free[host] = free_before.saturating_sub(self.items[item].request);
+        self.on_host[host] |= 1 << item;
+        self.chosen[item] = host;
+
+        if self.assign(open & !(1 << item)) {
+            return true;
+        }
+
+        self.free[host] = free_before;
+        self.on_host[host] &= !(1 << item);
+        false
+    }
+
+    /// Returns `hosts` in the order in which an item tries them: those with the fewest of its replicas first.
+    fn best_first(&self, item: usize, hosts: Set) -> Vec<usize> {
+        let item = &self.items[item];
+        let mut order: Vec<_> = item.hosts.iter().copied().filter(|host| hosts & 1 << host != 0).collect();
+        order.sort_by_key(|host| (self.on_host[*host] & item.replicas).count_ones());
+        order
+    }
+
+    /// Returns the open replicas of an item that have the same request and the same allowed hosts.
+    fn twins(&self, item: usize, open: Set) -> Set {
+        let Item { request, replicas, .. } = self.items[item];
+        let others = members(replicas & open);
+        set_of(
+            others.filter(|&other| self.items[other].request == request && self.allowed[other] == self.allowed[item]),
+        )
     }
 
     fn options(&self, item: usize, open: Set) -> Set {
