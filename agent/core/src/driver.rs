@@ -115,14 +115,17 @@ impl Driver {
     /// Fails if the WAL and the store are inconsistent. Raft itself would panic in most of these cases.
     pub fn new(settings: Settings, recovered: Recovered) -> Result<Self, StartError> {
         recovered.check(&settings)?;
+
         let written = recovered.hard_state.clone();
         let commit_on_disk = recovered.commit();
         let acknowledged = lost_log::Acknowledged::recovered(&written);
         let election = election::Election::new(written.term);
+
         let config = settings.raft_config(recovered.applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, EntryCache::new(recovered), &logger)
             .map_err(|source| StartError::StartRaft { id: settings.id, source })?;
+
         let mut driver = Self {
             raw,
             settings,
@@ -146,6 +149,7 @@ impl Driver {
             commit_notices: commit_notices::CommitNotices::default(),
             unapplied_changes: VecDeque::new(),
         };
+
         driver.raw.raft.election_elapsed = driver.settings.initial_elapsed_ticks();
         driver.pin_election_timeout();
         Ok(driver)

@@ -52,37 +52,70 @@ pub struct DesiredServers {
 #[must_use]
 pub fn desired_servers(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> DesiredServers {
     let wanted = choose(state, servers, &is_lost);
-    let is_voter = |node: &Node| node.raft.is_some_and(|raft| servers.voters.contains(&raft));
-    let (voters, learners): (Vec<_>, Vec<_>) = state.servers().partition(|(_, node)| is_voter(node));
-    let spare = learners.iter().filter(|(id, _)| !wanted.servers.contains(id)).count();
-    let unreachable_since =
-        |id| state.node_liveness(id).filter(|status| !status.alive).map(|status| (status.since, id));
-    let mut unreachable: Vec<_> = voters.iter().filter_map(|(id, _)| unreachable_since(**id)).collect();
+
+    let replaced = replaced_voters(state, servers, &wanted);
+    if replaced.is_empty() {
+        return wanted;
+    }
+    choose(state, servers, |id| is_lost(id) || replaced.contains(&id))
+}
+
+/// Returns the unreachable voters whose replacement has already been added. Each learner that is not `wanted` counts
+/// as the replacement of one voter, starting with the voter that has been unreachable the longest.
+fn replaced_voters(state: &State, servers: &Membership, wanted: &DesiredServers) -> Vec<NodeId> {
+    let mut unreachable = Vec::new();
+    let mut replacements = 0;
+    for (&id, node) in state.servers() {
+        let is_voter = node.raft.is_some_and(|raft| servers.voters.contains(&raft));
+        if is_voter {
+            if let Some(liveness) = state.node_liveness(id)
+                && !liveness.alive
+            {
+                unreachable.push((liveness.since, id));
+            }
+        } else if !wanted.servers.contains(&id) {
+            replacements += 1;
+        }
+    }
+
     unreachable.sort_unstable();
-    let replaced: Vec<_> = unreachable.iter().take(spare).map(|(_, id)| *id).collect();
-    if replaced.is_empty() { wanted } else { choose(state, servers, |id| is_lost(id) || replaced.contains(&id)) }
+    unreachable.into_iter().take(replacements).map(|(_, id)| id).collect()
 }
 
 /// Returns the nodes that should be servers, given the lost nodes.
 fn choose(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> DesiredServers {
-    let nodes =
-        state.nodes().iter().filter(|(id, node)| node.role != NodeRole::Worker && !is_emptied(state, **id, node));
-    let candidates = nodes.map(|(id, node)| Candidate::of(*id, node, state, servers, is_lost(*id)));
-    // An unreachable node is not made a server, but it may remain one.
-    let mut candidates: Vec<_> = candidates.filter(|of| !(of.is_unfit && of.is_non_server)).collect();
+    let mut candidates = Vec::new();
+    for (&id, node) in state.nodes() {
+        if node.role == NodeRole::Worker || is_emptied(state, id, node) {
+            continue;
+        }
+        let candidate = Candidate::of(id, node, state, servers, is_lost(id));
+        // An unreachable node is not made a server, but it may remain one.
+        if candidate.is_unfit && candidate.is_non_server {
+            continue;
+        }
+        candidates.push(candidate);
+    }
     candidates.sort_unstable();
 
-    let most = state.settings().servers;
-    let is_spare = |of: &Candidate| !of.is_undeclared && !of.is_unfit && of.is_non_voter;
-    let ranked = candidates.iter().enumerate();
-    let is_selected = |(at, of): &(usize, &Candidate)| *at < most || (*at < MAX_SERVERS && is_spare(of));
-    let selected: Vec<_> = ranked.filter(is_selected).map(|(_, of)| of).collect();
-    let odd = (selected.len().clamp(1, most) - 1) / 2 * 2 + 1;
-    let voters = selected.iter().filter(|of| !of.is_non_voter).count();
-    let voting = if odd == 1 && most > 1 { voters.clamp(1, 2) } else { odd };
+    // Beyond the configured number, declared servers that are fit replicate the log as spares.
+    let max_voters = state.settings().servers;
+    let mut selected = Vec::new();
+    for (rank, candidate) in candidates.into_iter().enumerate() {
+        let can_be_spare = !candidate.is_undeclared && !candidate.is_unfit && candidate.is_non_voter;
+        if rank < max_voters || (rank < MAX_SERVERS && can_be_spare) {
+            selected.push(candidate);
+        }
+    }
+
+    // The number of voters is odd, but two that remain of three both stay: a single voter would hold the only copy.
+    let largest_odd = (selected.len().clamp(1, max_voters) - 1) / 2 * 2 + 1;
+    let current_voters = selected.iter().filter(|candidate| !candidate.is_non_voter).count();
+    let voters = if largest_odd == 1 && max_voters > 1 { current_voters.clamp(1, 2) } else { largest_odd };
+
     DesiredServers {
-        voting: selected.iter().take(voting).map(|of| of.id).collect(),
-        servers: selected.into_iter().map(|of| of.id).collect(),
+        voting: selected.iter().take(voters).map(|candidate| candidate.id).collect(),
+        servers: selected.iter().map(|candidate| candidate.id).collect(),
     }
 }
 
@@ -125,43 +158,66 @@ pub fn next_step(
 ) -> Option<MembershipStep> {
     let servers = &status.membership;
     let wanted = desired_servers(state, servers, is_lost);
-    let rafts = |nodes: &BTreeSet<NodeId>| -> BTreeSet<RaftId> {
-        nodes.iter().filter_map(|id| state.nodes().get(id)?.raft).collect()
-    };
-    let selected = rafts(&wanted.servers);
-    let voting = rafts(&wanted.voting);
-    let is_in = |raft: &RaftId| servers.voters.contains(raft) || servers.learners.contains(raft);
+    let selected = raft_ids(state, &wanted.servers);
+    let voting = raft_ids(state, &wanted.voting);
 
     if let Some(learner) = servers.learners.difference(&selected).next() {
         return Some(MembershipStep::Change(MembershipChange::Remove(*learner)));
     }
-    let mut missing = voting.difference(&servers.voters).peekable();
-    let has_caught_up = |raft: &RaftId| status.peers.iter().any(|peer| peer.id == *raft && peer.caught_up);
-    let is_ready = voting.len() == wanted.voting.len() && voting.difference(&servers.voters).all(has_caught_up);
-    if is_ready {
-        let outgoing = || servers.voters.difference(&voting);
-        let has_failed = |raft: &&RaftId| status.peers.iter().any(|peer| peer.id == **raft && peer.has_failed());
-        if let Some(step) = outgoing().filter(has_failed).find_map(|raft| removal(*raft, own, &voting, status)) {
-            return Some(step);
-        }
-        // With several outgoing voters, removals and promotions alternate.
-        let is_full = servers.voters.len() > voting.len();
-        if let Some(raft) = missing.peek().filter(|_| !is_full) {
-            return Some(MembershipStep::Change(MembershipChange::Promote(**raft)));
-        }
-        if let Some(step) = outgoing().find_map(|raft| removal(*raft, own, &voting, status)) {
-            return Some(step);
-        }
+
+    let all_have_raft_ids = voting.len() == wanted.voting.len();
+    let all_have_caught_up = voting.difference(&servers.voters).all(|raft| has_caught_up(status, *raft));
+    if all_have_raft_ids
+        && all_have_caught_up
+        && let Some(step) = next_voter_change(own, &voting, status)
+    {
+        return Some(step);
     }
+
     // This includes servers that are no longer desired: a node learns that it is not a server by being removed from the
     // group, so it must be a member first.
-    let mut named =
-        state.servers().filter(|(id, node)| !is_emptied(state, **id, node)).filter_map(|(_, node)| node.raft);
-    if let Some(raft) = named.find(|raft| !is_in(raft)) {
-        return Some(MembershipStep::Change(MembershipChange::AddLearner(raft)));
+    for (&id, node) in state.servers() {
+        if !is_emptied(state, id, node)
+            && let Some(raft) = node.raft
+            && !servers.voters.contains(&raft)
+            && !servers.learners.contains(&raft)
+        {
+            return Some(MembershipStep::Change(MembershipChange::AddLearner(raft)));
+        }
     }
-    let lacks_id = |id: &&NodeId| state.nodes()[*id].raft.is_none();
-    wanted.servers.iter().find(lacks_id).map(|node| MembershipStep::AddServer(*node))
+
+    let without_raft_id = wanted.servers.iter().find(|id| state.nodes()[*id].raft.is_none())?;
+    Some(MembershipStep::AddServer(*without_raft_id))
+}
+
+/// Returns the next removal or promotion towards the voters `voting`, all of which must have caught up.
+fn next_voter_change(own: RaftId, voting: &BTreeSet<RaftId>, status: &DriverStatus) -> Option<MembershipStep> {
+    let voters = &status.membership.voters;
+
+    for &outgoing in voters.difference(voting) {
+        let has_failed = status.peers.iter().any(|peer| peer.id == outgoing && peer.has_failed());
+        if has_failed && let Some(step) = removal(outgoing, own, voting, status) {
+            return Some(step);
+        }
+    }
+
+    // A promotion waits while there are too many voters, so with several outgoing voters, removals and promotions
+    // alternate.
+    if voters.len() <= voting.len()
+        && let Some(&incoming) = voting.difference(voters).next()
+    {
+        return Some(MembershipStep::Change(MembershipChange::Promote(incoming)));
+    }
+    voters.difference(voting).find_map(|outgoing| removal(*outgoing, own, voting, status))
+}
+
+/// Returns the Raft IDs of those `nodes` that have one.
+fn raft_ids(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<RaftId> {
+    nodes.iter().filter_map(|id| state.nodes().get(id)?.raft).collect()
+}
+
+fn has_caught_up(status: &DriverStatus, raft: RaftId) -> bool {
+    status.peers.iter().any(|peer| peer.id == raft && peer.caught_up)
 }
 
 /// Returns whether a node is being removed, no longer runs anything, and has no copy that must move first.

@@ -100,16 +100,24 @@ impl Agents {
 
     /// Returns the pending upgrade for display, or `None` if no agent supports a level above the cluster's.
     pub fn outlook(&self, state: &State, grace_ticks: u64, now: u64) -> Option<PendingUpgrade> {
-        if Some(self.newest) <= state.level() {
+        let current = state.level();
+        if Some(self.newest) <= current {
             return None;
         }
-        let wanted = |agent: &AgentInfo| agent.awaited_level.unwrap_or(agent.supported_level);
-        let level = self.reported.values().map(wanted).filter(|level| Some(*level) > state.level()).max()?;
+
+        let wanted = self.reported.values().map(|agent| agent.awaited_level.unwrap_or(agent.supported_level));
+        let level = wanted.max()?;
+        if Some(level) <= current {
+            return None;
+        }
+
         let lacking = self.lacking(state, level);
-        let awaits = |agent: &AgentInfo| agent.awaited_level.is_some_and(|awaited| Some(awaited) > state.level());
-        let awaited_by = self.reported.iter().filter(|(_, agent)| awaits(agent)).map(|(node, _)| *node).collect();
-        let since = self.common.filter(|(common, _)| *common >= level).map(|(_, since)| since);
-        let rises_in = since.map(|since| grace_ticks.saturating_sub(now.saturating_sub(since)));
+        let awaiting = self.reported.iter().filter(|(_, agent)| agent.awaited_level > current);
+        let awaited_by = awaiting.map(|(node, _)| *node).collect();
+        let rises_in = match self.common {
+            Some((common, since)) if common >= level => Some(grace_ticks.saturating_sub(now.saturating_sub(since))),
+            _ => None,
+        };
         Some(PendingUpgrade { level, lacking, awaited_by, rises_in })
     }
 }

@@ -291,7 +291,10 @@ impl FromStr for InstanceId {
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let parsed = text.rsplit_once('-').and_then(|(vm, replica)| {
             let is_canonical = replica == "0" || !replica.starts_with(['0', '+']);
-            Some(Self { vm: vm.parse().ok()?, replica: replica.parse().ok().filter(|_| is_canonical)? })
+            if !is_canonical {
+                return None;
+            }
+            Some(Self { vm: vm.parse().ok()?, replica: replica.parse().ok()? })
         });
         parsed.ok_or_else(|| InvalidValue::Instance { text: excerpt(text) })
     }

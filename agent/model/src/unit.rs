@@ -135,7 +135,11 @@ pub fn ips_in(own: &str) -> impl Iterator<Item = IpAddr> {
 
 fn service_ip_in(own: &str) -> Option<Ipv4Addr> {
     let (first, second) = own.strip_suffix("/32")?.split_once(' ')?;
-    second.parse().ok().filter(|_| !first.contains(':'))
+    // After an IPv6 address, this is the only IPv4 address, so it belongs to the instance and not to its service.
+    if first.contains(':') {
+        return None;
+    }
+    second.parse().ok()
 }
 
 /// The desired unit of a task.

@@ -191,8 +191,8 @@ fn check_consistency<S: Storage>(kind: MessageType, message: &Message, raft: &Ra
     check(message.to == raft.id, "the message is addressed to another server")?;
     check(message.from != INVALID_ID && message.from != raft.id, "the sender ID is zero or the ID of this server")?;
     check(message.term <= raft.term.saturating_add(MAX_TERM_INCREASE), "the term is too far ahead")?;
+
     let is_old = message.term < raft.term;
-    let follows = |leader: u64| message.term == raft.term && raft.leader_id == leader;
     match kind {
         // Raft does not check these against its log, and this server no longer takes part in earlier terms.
         T::MsgSnapshot => {
@@ -204,9 +204,12 @@ fn check_consistency<S: Storage>(kind: MessageType, message: &Message, raft: &Ra
             // Raft would forward the read with the original sender's id, which the leader refuses from this server.
             return check(raft.state == StateRole::Leader, "this server is not the leader");
         }
+        // Raft ignores the content of any other message from an earlier term, so it need not be consistent.
         _ if is_old => return Ok(()),
         _ => {}
     }
+
+    let follows = |leader: u64| message.term == raft.term && raft.leader_id == leader;
     match kind {
         T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot => {
             let may_lead = message.term > raft.term || follows(INVALID_ID) || follows(message.from);
@@ -221,8 +224,8 @@ fn check_consistency<S: Storage>(kind: MessageType, message: &Message, raft: &Ra
         }
         T::MsgRequestVoteResponse | T::MsgRequestPreVoteResponse => {
             // Raft requests votes once its log is on disk, and panics if it wins earlier.
-            let stands = matches!(raft.state, StateRole::PreCandidate | StateRole::Candidate);
-            check(!stands || is_persisted(raft), "this server has not requested votes yet")
+            let is_candidate = matches!(raft.state, StateRole::PreCandidate | StateRole::Candidate);
+            check(!is_candidate || is_persisted(raft), "this server has not requested votes yet")
         }
         T::MsgAppendResponse => {
             let is_known = message.index <= raft.raft_log.last_index() || message.reject;

@@ -104,25 +104,25 @@ impl Write {
     /// # Errors
     /// Returns the WAL's error. None of these writes may then be acknowledged, and the driver must not be used again.
     pub fn write_all<L: LogStore>(writes: Vec<Self>, log: &mut L) -> Result<Option<Durable>, L::Error> {
-        let Some(first) = writes.first() else { return Ok(None) };
-        let Some(last) = writes.last() else { return Ok(None) };
-        let first = first.sequence;
-        let ready = last.ready;
-        let commit = last.commit;
-        let last = last.sequence;
+        let Some(&Self { sequence: first, .. }) = writes.first() else { return Ok(None) };
+        let Some(&Self { sequence: last, ready, commit, .. }) = writes.last() else { return Ok(None) };
+
         let mut deferred_messages = Vec::new();
         let mut restarted = None;
         let mut writes = writes.into_iter().peekable();
-        while writes.peek().is_some() {
-            let mut entries = Vec::new();
-            let mut hard_state = None;
-            if let Some((base, own)) =
-                writes.peek().and_then(|write| Some((write.restart?, write.hard_state.as_ref()?)))
+        while let Some(next) = writes.peek() {
+            if let Some(base) = next.restart
+                && let Some(hard_state) = &next.hard_state
             {
-                // Entries after the snapshot may be committed, but are not in the WAL yet.
-                log.restart(base, &HardState { commit: base.index, ..own.clone() })?;
+                // Entries after the snapshot may be committed, but are not in the WAL yet, so the commit index must not
+                // point beyond the snapshot.
+                log.restart(base, &HardState { commit: base.index, ..hard_state.clone() })?;
                 restarted = Some(base.index);
             }
+
+            // Merge this write with those that follow it, up to the next one that restarts the WAL.
+            let mut entries = Vec::new();
+            let mut hard_state = None;
             let mut is_first = true;
             while let Some(mut write) = writes.next_if(|next| next.restart.is_none() || is_first) {
                 is_first = false;
@@ -134,10 +134,12 @@ impl Write {
                 entries.append(&mut write.entries);
                 hard_state = write.hard_state.or(hard_state);
             }
+
             if !entries.is_empty() || hard_state.is_some() {
                 log.write(&entries, hard_state.as_ref())?;
             }
         }
+
         Ok(Some(Durable { first, last, ready, restarted, deferred_messages, commit }))
     }
 }
@@ -171,26 +173,31 @@ impl Driver {
         if !self.raw.has_ready() {
             return None;
         }
+
         let mut ready = self.raw.ready();
         let soft = ready.ss().map(|soft| SoftState::of(soft.raft_state, soft.leader_id));
         let read_states = ready.take_read_states();
         let committed: Vec<_> = ready.take_committed_entries().into_iter().map(Committed::of).collect();
         let changes = committed.iter().filter(|entry| matches!(entry.content, Content::Membership { .. }));
         self.unapplied_changes.extend(changes.map(|entry| entry.position.index));
+
         let install = self.restore(&ready);
         let (send, write) = self.write(&mut ready, install.as_ref().map(|checkpoint| checkpoint.position));
+
         let number = ready.number();
         self.raw.advance_append_async(ready);
         if self.in_flight.is_none() {
             self.raw.on_persist_ready(number);
         }
         self.pin_election_timeout();
+
+        // The write that comes with a snapshot must wait until the store has made the snapshot durable.
         let (install, write) = match (install, write) {
             (Some(checkpoint), Some(write)) => (Some(Install { checkpoint, write }), None),
             (_, write) => (None, write),
         };
-        let own = read_states.into_iter().filter_map(|read| self.own_read(&read));
-        Some(ReadyBatch { soft, send, install, write, committed, reads: own.collect() })
+        let confirmed_reads = read_states.into_iter().filter_map(|read| self.own_read(&read)).collect();
+        Some(ReadyBatch { soft, send, install, write, committed, reads: confirmed_reads })
     }
 
     /// Reports that writes are on disk, and returns the messages that were waiting for them.
@@ -253,20 +260,19 @@ impl Driver {
     /// Splits `ready` into messages that can be sent immediately and a write with the messages that must wait for it.
     fn write(&mut self, ready: &mut Ready, restart: Option<Position>) -> (Vec<Message>, Option<Write>) {
         let number = ready.number();
-        let hard_state = self.raw.raft.hard_state();
-        let term_or_vote_changed = (hard_state.term, hard_state.vote) != (self.written.term, self.written.vote);
-        let leading = ready.take_messages();
-        let persisted = ready.take_persisted_messages();
-        self.acknowledged.record(&persisted);
         let must_sync = ready.must_sync();
-        if term_or_vote_changed {
+        let hard_state = self.raw.raft.hard_state();
+        if hard_state.term != self.written.term || hard_state.vote != self.written.vote {
             assert!(must_sync, "raft syncs a new term or vote");
             self.last_term_or_vote_change = number;
         }
+
+        let mut send = ready.take_messages();
+        let mut deferred_messages = ready.take_persisted_messages();
+        self.acknowledged.record(&deferred_messages);
+
         // A leader may send appends before its own disk has them, but only in a term that is on disk. A sole voter with
         // learners has requested no votes, so after a crash it could otherwise reuse the same term number.
-        let mut send = leading;
-        let mut deferred_messages = persisted;
         if self.last_term_or_vote_change > self.persisted {
             deferred_messages.append(&mut send);
         } else {
@@ -277,15 +283,19 @@ impl Driver {
                 matches!(message.msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)
             }));
         }
+
+        // If nothing is being written and nothing has to be, no message needs to wait.
         if self.in_flight.is_none() && !must_sync {
             send.append(&mut deferred_messages);
             return (send, None);
         }
+
         let entries = ready.take_entries();
         self.raw.mut_store().append(entries.clone());
         if !must_sync && deferred_messages.is_empty() {
             return (send, None);
         }
+
         let changed = must_sync && hard_state != self.written;
         if changed {
             self.written.clone_from(&hard_state);

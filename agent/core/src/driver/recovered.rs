@@ -131,6 +131,7 @@ impl Recovered {
         let base = self.base.index;
         let commit = self.hard_state.commit;
         let applied = self.applied;
+
         if self.membership.voters.is_empty() {
             return Err(StartError::NoMembership { id });
         }
@@ -138,6 +139,7 @@ impl Recovered {
         if let Some(&number) = numbers.iter().find(|number| **number > message::MAX_NUMBER) {
             return Err(StartError::ImpossibleNumber { id, number });
         }
+
         let mut last = self.base;
         for entry in &self.entries {
             let next = Position::of(entry);
@@ -147,6 +149,7 @@ impl Recovered {
             membership::decode_change(entry).map_err(|source| StartError::ReadEntry { id, source })?;
             last = next;
         }
+
         if applied > commit {
             return Err(StartError::AppliedAheadOfLog { id, applied, commit });
         }

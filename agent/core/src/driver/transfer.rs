@@ -144,11 +144,13 @@ impl Driver {
         if stall.age_ticks < self.settings.stall_timeout_ticks().max(self.tolerated_stall_ticks) {
             return None;
         }
+
         let mut fast = self.other_voters();
         fast.retain(|peer| {
             peer.recently_active && peer.matched >= stall.index && MIN_SPEEDUP * peer.ack_delay_ticks <= stall.age_ticks
         });
-        successor(fast.iter()).filter(|_| fast.len() > self.membership().voters.len() / 2)
+        let is_quorum = fast.len() > self.membership().voters.len() / 2;
+        if is_quorum { successor(fast.iter()) } else { None }
     }
 
     fn other_voters(&self) -> Vec<Peer> {

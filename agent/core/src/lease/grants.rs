@@ -137,9 +137,14 @@ impl Grants {
         if matches!(state.failover_state(), FailoverState::Frozen { .. }) {
             return decisions;
         }
+
+        // Nodes return from a network failure one after another, so none is fenced right after a freeze.
         let awaits_return = state.failover_state() == FailoverState::Enabled && state.level() >= Some(SUSPENSION_SINCE);
-        let not_before =
-            self.frozen_at.filter(|_| awaits_return).map(|at| at.after(RETURN_TIMEOUT)).unwrap_or_default();
+        let not_before = match self.frozen_at {
+            Some(frozen_at) if awaits_return => frozen_at.after(RETURN_TIMEOUT),
+            _ => BootTime::default(),
+        };
+
         self.by_node.retain(|node, _| state.nodes().contains_key(node));
         for (node, epoch, arming) in open_epochs(state) {
             let fresh = Grant { epoch, at: now, is_renewed: false, marked: false };
@@ -147,9 +152,11 @@ impl Grants {
             if grant.epoch != epoch {
                 *grant = fresh;
             }
+
             let earliest = grant.at.after(arming.terms.wait()).max(not_before);
             // This runs every second, so it reads only the placements of overdue nodes.
             let ends = if now < earliest { earliest } else { grant.at.after(failover_wait(state, node, arming.terms)) };
+
             grant.marked |= now >= ends;
             if grant.marked {
                 decisions.push(Command::Fence { node, epoch });
@@ -172,10 +179,12 @@ impl Grants {
             Command::ReturnNode { node } => return stray_address(state, node),
             _ => return None,
         };
+
         let member = state.nodes().get(&node)?;
         let name = &member.name;
         let epoch = member.lease.epoch;
         let arming = member.lease.live_arming()?;
+
         if let Some((expected, nonce, machine)) = presented {
             if member.lease.is_armed_by(expected, nonce) {
                 return None;
@@ -189,6 +198,7 @@ impl Grants {
                 return None;
             }
         }
+
         let known = self.by_node.get(&node).filter(|known| known.epoch == epoch);
         let at = known.map_or(self.since, |known| known.at);
         let left = now.until(at.after(failover_wait(state, node, arming.terms)));
@@ -196,6 +206,7 @@ impl Grants {
             let seconds = left.as_millis().div_ceil(1000);
             return Some(format!("{name} may still hold a lease and run its instances; try again in {seconds} s"));
         }
+
         self.by_node.insert(node, Grant { epoch, at, is_renewed: false, marked: true });
         None
     }
@@ -204,7 +215,10 @@ impl Grants {
 /// Names a floating address that a rejoined node has from the previous cluster epoch. Nothing records that holder, so
 /// the address would be assigned again if the node returned and then became unreachable.
 fn stray_address(state: &State, node: NodeId) -> Option<String> {
-    let address = state.service_report(node).filter(|_| state.absent().contains_key(&node))?.held.first()?;
+    if !state.absent().contains_key(&node) {
+        return None;
+    }
+    let address = state.service_report(node)?.held.first()?;
     Some(format!("{} has yet to release the floating address {address}", state.name_of(node)))
 }
 

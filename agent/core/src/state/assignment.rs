@@ -51,50 +51,62 @@ impl State {
 
     /// Returns the assignment of `node`. `applied` is the index of the last entry applied to this state.
     pub fn assignment(&self, node: NodeId, applied: u64) -> Assignment {
+        let mut rows = Vec::new();
+        for RowChange { table, key, value } in self.rows(self.rows_needed_by(node)) {
+            if let Some(value) = value {
+                rows.push((table, key, value.to_vec()));
+            }
+        }
+
+        // Send only these counters: the others change with activity on unrelated nodes.
+        let counters = Counters { node: self.counters.node, raft: self.counters.raft, ..Counters::default() };
+        rows.push((Table::Counters, Vec::new(), format::encode_row(&counters)));
+
+        Assignment {
+            applied,
+            rows,
+            needs: self.needs().clone(),
+            runners_digest: self.runners_digest().unwrap_or_default(),
+            directory: (self.level() >= Some(network::SINCE)).then(|| Box::new(self.network_directory(node))),
+        }
+    }
+
+    /// Selects the rows of the assignment of `node`, except for the counters.
+    fn rows_needed_by(&self, node: NodeId) -> Dirty {
         // A node starts its VMs in priority order. Every release can read VM rows, so this needs no feature level.
-        let placed: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
-        let prioritised = placed.into_iter().filter(|name| self.priority_of(name) != Priority::default());
-        let limited = self.placed_on(node).filter(|id| self.has_newer_disk_limits(id)).map(|id| &id.vm);
-        // A primary needs the address of its standby's relay, and a migration's source that of its target's.
-        let copied = self.copies_on(node).filter_map(|id| self.instances.get(id));
-        let standbys =
-            copied.flat_map(|one| one.standby().into_iter().chain(one.previous_standby())).map(|standby| standby.node);
-        let targets = self.migrations_on(node).filter_map(|id| Some(self.migration(id)?.to));
-        let peers: BTreeSet<NodeId> = standbys.chain(targets).filter(|peer| *peer != node).collect();
-        // A standby keeps its copy, and keeps it current, while the primary is unreachable.
-        let primaries = self.copies_on(node).filter_map(|id| self.instances.get(id)?.volumes_on());
-        let sources: BTreeSet<NodeId> = primaries.filter(|primary| *primary != node).collect();
-        let rows = self.rows(Dirty {
-            vms: prioritised.chain(limited).cloned().collect(),
+        let mut vms: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
+        vms.retain(|name| self.priority_of(name) != Priority::default());
+        vms.extend(self.placed_on(node).filter(|id| self.has_newer_disk_limits(id)).map(|id| &id.vm));
+
+        // A primary needs the address of its standby's relay, and a migration's source that of its target's. A standby
+        // needs its primary's liveness, because it keeps its copy, and keeps it current, while the primary is
+        // unreachable.
+        let mut targets = BTreeSet::new();
+        let mut primaries = BTreeSet::new();
+        for instance in self.copies_on(node).filter_map(|id| self.instances.get(id)) {
+            targets.extend(instance.standby().map(|standby| standby.node));
+            targets.extend(instance.previous_standby().map(|standby| standby.node));
+            primaries.extend(instance.volumes_on());
+        }
+        targets.extend(self.migrations_on(node).filter_map(|id| Some(self.migration(id)?.to)));
+        targets.remove(&node);
+        primaries.remove(&node);
+        let peers = &targets | &primaries;
+
+        let instances = self.placed_on(node).chain(self.copies_on(node)).chain(self.migrations_on(node));
+        Dirty {
+            vms: vms.into_iter().cloned().collect(),
             cluster: true,
-            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(&peers | &sources).collect(),
-            node_liveness: &peers | &sources,
-            node_infos: peers,
-            instances: self
-                .placed_on(node)
-                .chain(self.copies_on(node))
-                .chain(self.migrations_on(node))
-                .cloned()
-                .collect(),
+            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(peers.iter().copied()).collect(),
+            node_liveness: peers,
+            node_infos: targets,
+            instances: instances.cloned().collect(),
             saved_files: self.placed_on(node).filter(|id| self.saved_files.contains_key(*id)).cloned().collect(),
             traces: self.placed_on(node).filter(|id| self.traces.contains_key(*id)).cloned().collect(),
             tasks: self.tasks_on(node).collect(),
             leases: BTreeSet::from([node]),
-            directories: self.directories.get_key_value(&node).map(|(node, _)| *node).into_iter().collect(),
+            directories: if self.directories.contains_key(&node) { BTreeSet::from([node]) } else { BTreeSet::new() },
             ..Dirty::default()
-        });
-        // Send only these counters: the others change with activity on unrelated nodes.
-        let counters = Counters { node: self.counters.node, raft: self.counters.raft, ..Counters::default() };
-        let counters =
-            RowChange { table: Table::Counters, key: Vec::new(), value: Some(format::encode_row(&counters).into()) };
-        let rows = rows.into_iter().chain([counters]);
-        let rows = rows.filter_map(|RowChange { table, key, value }| Some((table, key, value?.to_vec())));
-        Assignment {
-            applied,
-            rows: rows.collect(),
-            needs: self.needs().clone(),
-            runners_digest: self.runners_digest().unwrap_or_default(),
-            directory: (self.level() >= Some(network::SINCE)).then(|| Box::new(self.network_directory(node))),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Resolves the names in firewall rules to the current addresses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use blixard_model::firewall::{FirewallDirectory, FirewallReport, Policy, ResolvedRule};
@@ -89,26 +89,37 @@ impl State {
         if let Some(received) = &self.received_directory {
             return received.firewalls.clone();
         }
-        let Some(resolver) = self.may_have_firewalls().then(|| self.resolver()).flatten() else {
+        if !self.may_have_firewalls() {
             return FirewallDirectory::default();
-        };
+        }
+        let Some(resolver) = self.resolver() else { return FirewallDirectory::default() };
+        let Manifest { firewalls, private_networks, services, .. } = resolver.manifest;
+
         let placed = self.instances.iter().filter(|(_, instance)| instance.placement.is_some()).map(|(id, _)| &id.vm);
         let removed: BTreeSet<_> = placed.filter(|vm| !self.vms.contains_key(*vm)).cloned().collect();
-        let declared = &self.guests_on(node) - &removed;
-        let Manifest { firewalls, private_networks, services, .. } = resolver.manifest;
-        let remote = firewalls.keys().chain(services.keys()).filter(|vm| !resolver.translated(vm).is_empty());
-        let wanted: BTreeSet<_> = declared.iter().filter(|vm| self.has_firewall(vm)).chain(remote).collect();
-        let owners = firewalls.iter().flat_map(|(vm, own)| own.static_addresses().map(|ip| (ip, vm.clone())));
-        let directory = FirewallDirectory {
+
+        // A host needs the policies of its own guests. It also checks the connections that it forwards to translated
+        // addresses, so it needs the policies of those VMs wherever they run.
+        let guests = &self.guests_on(node) - &removed;
+        let mut with_policy: BTreeSet<_> = guests.iter().filter(|vm| self.has_firewall(vm)).collect();
+        with_policy.extend(firewalls.keys().chain(services.keys()).filter(|vm| !resolver.translated(vm).is_empty()));
+
+        let mut static_addresses = BTreeMap::new();
+        for (vm, firewall) in firewalls {
+            static_addresses.extend(firewall.static_addresses().map(|ip| (ip, vm.clone())));
+        }
+
+        let mut directory = FirewallDirectory {
             is_used: self.uses_firewalls(),
             outdated_hosts: AddressSet::default(),
-            policies: wanted.into_iter().map(|vm| (vm.clone(), resolver.policy(vm))).collect(),
+            policies: with_policy.into_iter().map(|vm| (vm.clone(), resolver.policy(vm))).collect(),
             removed,
-            static_addresses: owners.collect(),
+            static_addresses,
             private_subnets: private_networks.values().map(|network| network.subnet).collect(),
             hosts: resolver.hosts,
         };
-        FirewallDirectory { outdated_hosts: self.outdated_hosts(directory.checks_version()), ..directory }
+        directory.outdated_hosts = self.outdated_hosts(directory.checks_version());
+        directory
     }
 }
 
@@ -146,13 +157,19 @@ impl Resolver<'_> {
                 RulePeer::Hosts => all.extend(self.hosts.intervals()),
                 RulePeer::Prefix(prefix) => all.push((*prefix).into()),
                 RulePeer::Vm(name) => {
-                    let service = self.manifest.services.get(name).filter(|_| direction == Direction::Outbound);
-                    let floating = service.into_iter().flat_map(Service::floating_addresses);
-                    let shared = floating.chain(self.state.service_address(name)).map(IpAddr::V4);
-                    all.extend(self.addresses_of(name).chain(shared).map(Interval::from));
+                    all.extend(self.addresses_of(name).map(Interval::from));
+                    if direction == Direction::Outbound
+                        && let Some(service) = self.manifest.services.get(name)
+                    {
+                        all.extend(service.floating_addresses().into_iter().map(IpAddr::V4).map(Interval::from));
+                    }
+                    if let Some(internal) = self.state.service_address(name) {
+                        all.push(IpAddr::V4(internal).into());
+                    }
                 }
             }
         }
+
         let addresses = AddressSet::from_iter(all).without(&rule.except.iter().copied().collect());
         ResolvedRule { declared: rule.clone(), addresses }
     }

@@ -137,6 +137,7 @@ impl<K: Ord + Clone> ResourceLedger<K> {
         if before == holds {
             return;
         }
+
         if let Some((node, reserved)) = before {
             let account = self.nodes.get_mut(&node).expect("the node has an index entry");
             account.used = account.used.saturating_sub(reserved);
@@ -145,6 +146,7 @@ impl<K: Ord + Clone> ResourceLedger<K> {
                 self.nodes.remove(&node);
             }
         }
+
         if let Some((node, reserved)) = holds {
             let empty = || NodeAccount { holders: BTreeSet::new(), used: Resources::default() };
             let account = self.nodes.entry(node).or_insert_with(empty);
@@ -213,7 +215,10 @@ impl State {
 
     /// Returns the reported size of the volumes with which an instance would run on `node`, or 0 if it has none there.
     pub fn existing_volumes_mib(&self, id: &InstanceId, node: NodeId) -> u64 {
-        self.index.disks.size_mib(node, id).filter(|_| self.volumes_on(id) == Some(node)).unwrap_or(0)
+        match self.index.disks.size_mib(node, id) {
+            Some(size_mib) if self.volumes_on(id) == Some(node) => size_mib,
+            _ => 0,
+        }
     }
 
     /// Returns the instances placed on `node`, including those that are stopping.
@@ -354,7 +359,7 @@ impl State {
         for (id, instance) in &self.instances {
             let vm = decode_cached(&mut last, &self.vms, &id.vm);
             let rollout = self.rollouts.get(&id.vm);
-            index.set_instance(id, Some(instance), vm.map(|vm| (vm, rollout)), self.must_evacuate(instance));
+            index.set_instance(id, Some(instance), vm, rollout, self.must_evacuate(instance));
         }
         self.vms.iter().for_each(|(name, vm)| index.rules.set(name, Some(vm)));
         let rolling = self.rollouts.iter().filter(|(_, rollout)| !rollout.is_idle());
@@ -369,44 +374,78 @@ impl State {
 
     /// Updates the indexes for an entry's changes and returns the affected nodes.
     pub(super) fn update_indexes(&mut self, dirty: &Dirty) -> BTreeSet<NodeId> {
+        // An instance or task that has moved affects both nodes, and only the old indexes know the one that it has
+        // left.
         let mut affected = self.nodes_of(dirty);
+
+        let mut stale = self.instances_depending_on(dirty);
         let strategy = self.settings().scheduling.strategy;
-        let is_reordered = std::mem::replace(&mut self.index.strategy, strategy) != strategy;
-        let reordered = self.index.unplaced.sorted.iter().take_while(|_| is_reordered).map(|(_, id)| id);
-        let of_vms = dirty.vms.iter().chain(&dirty.rollouts).flat_map(|name| self.instances_of(name)).map(|(id, _)| id);
-        let of_nodes = dirty.nodes.iter().flat_map(|node| self.placed_on(*node));
-        let mut last = None;
-        for id in
-            dirty.instances.iter().chain(of_vms).chain(of_nodes).chain(reordered).cloned().collect::<BTreeSet<_>>()
-        {
+        if self.index.strategy != strategy {
+            // The strategy determines the order of the queue, so all unplaced instances must be sorted again.
+            self.index.strategy = strategy;
+            stale.extend(self.index.unplaced.by_key.keys().cloned());
+        }
+
+        let mut last_vm = None;
+        for id in stale {
             let instance = self.instances.get(&id);
             let must_evacuate = instance.is_some_and(|instance| self.must_evacuate(instance));
-            let vm = decode_cached(&mut last, &self.vms, &id.vm).map(|vm| (vm, self.rollouts.get(&id.vm)));
+            let vm = decode_cached(&mut last_vm, &self.vms, &id.vm);
             let had_newer_limits = self.has_newer_disk_limits(&id);
-            self.index.set_instance(&id, instance, vm, must_evacuate);
+            self.index.set_instance(&id, instance, vm, self.rollouts.get(&id.vm), must_evacuate);
+            // Disk limits take effect without a new placement, so the node is affected even if the instance is not
+            // dirty.
             if had_newer_limits || self.has_newer_disk_limits(&id) {
                 affected.extend(self.index.instances.node_of(&id));
             }
         }
-        dirty.vms.iter().for_each(|name| self.index.rules.set(name, self.vms.get(name)));
+
+        for name in &dirty.vms {
+            self.index.rules.set(name, self.vms.get(name));
+        }
         self.index_directories(&dirty.directories);
         for name in &dirty.rollouts {
             let is_rolling = self.rollouts.get(name).is_some_and(|rollout| !rollout.is_idle());
             set(&mut self.index.active_rollouts, name, is_rolling);
         }
         self.index_needs(dirty.vms.iter().chain(&dirty.rollouts).chain(&dirty.previous_specs));
-        dirty.tasks.iter().for_each(|id| self.index.set_task(*id, self.tasks.get(id)));
-        dirty.nodes.iter().chain(&dirty.node_infos).for_each(|id| self.index.set_node(*id, self.nodes.get(id)));
+        for id in &dirty.tasks {
+            self.index.set_task(*id, self.tasks.get(id));
+        }
+        for id in dirty.nodes.iter().chain(&dirty.node_infos) {
+            self.index.set_node(*id, self.nodes.get(id));
+        }
+
+        affected.extend(self.nodes_of(dirty));
+        affected.extend(self.nodes_with_storage_work(dirty));
+        affected.extend(&dirty.leases);
+        affected
+    }
+
+    /// Returns the dirty instances, and those whose VM, rollout or node is dirty.
+    fn instances_depending_on(&self, dirty: &Dirty) -> BTreeSet<InstanceId> {
+        let of_vms = dirty.vms.iter().chain(&dirty.rollouts).flat_map(|name| self.instances_of(name)).map(|(id, _)| id);
+        let of_nodes = dirty.nodes.iter().flat_map(|node| self.placed_on(*node));
+        dirty.instances.iter().chain(of_vms).chain(of_nodes).cloned().collect()
+    }
+
+    /// Returns the nodes that share a copy with a changed node, or whose changed volume directories need an action.
+    fn nodes_with_storage_work(&self, dirty: &Dirty) -> BTreeSet<NodeId> {
+        let mut nodes = BTreeSet::new();
+
         // A primary needs the address of its standby's relay, and a standby whether its primary is reachable.
-        let changed = dirty.nodes.iter().chain(&dirty.node_infos).chain(&dirty.node_liveness);
-        let copies = changed.flat_map(|node| self.copies_on(*node));
-        let peers = copies.flat_map(|id| self.index.standbys.nodes_of(id));
-        let has_work = |node: &NodeId| {
-            self.directories_on(*node).iter().any(|directory| directory.fate != Fate::Kept || directory.abandoned)
-        };
-        let with_work = dirty.directories.iter().copied().filter(has_work);
-        let others = peers.chain(with_work).chain(dirty.leases.iter().copied());
-        affected.into_iter().chain(self.nodes_of(dirty)).chain(others).collect()
+        for &changed in dirty.nodes.iter().chain(&dirty.node_infos).chain(&dirty.node_liveness) {
+            for id in self.copies_on(changed) {
+                nodes.extend(self.index.standbys.nodes_of(id));
+            }
+        }
+
+        for &node in &dirty.directories {
+            if self.directories_on(node).iter().any(|directory| directory.fate != Fate::Kept || directory.abandoned) {
+                nodes.insert(node);
+            }
+        }
+        nodes
     }
 
     fn index_directories(&mut self, nodes: &BTreeSet<NodeId>) {
@@ -453,53 +492,80 @@ impl Indexes {
         &mut self,
         id: &InstanceId,
         instance: Option<&Instance>,
-        vm: Option<(&Vm, Option<&Rollout>)>,
+        vm: Option<&Vm>,
+        rollout: Option<&Rollout>,
         must_evacuate: bool,
     ) {
         let placement = instance.and_then(|instance| instance.placement.as_deref());
         let replica_phase = instance.map(Instance::replica_phase).unwrap_or_default();
-        let runs = vm.filter(|(vm, _)| vm.running && usize::from(id.replica) < vm.spec.runners.len());
-        let spec = runs.map(|(vm, rollout)| match rollout {
-            Some(rollout) => rollout.spec(&vm.spec, id.replica, replica_phase),
-            None => &vm.spec,
-        });
-        let waits = spec.filter(|_| placement.is_none());
-        let waits = waits.filter(|spec| instance.is_none_or(|instance| instance.final_exit(id, spec).is_none()));
-        let rollout = vm.and_then(|(_, rollout)| rollout);
-        let awaits_update = rollout.is_some_and(|rollout| rollout.holds_back(replica_phase));
-        let is_outdated = spec.zip(placement).is_some_and(|(spec, placement)| {
-            !placement.stopping
-                && (must_evacuate
-                    || instance.is_some_and(Instance::should_move_for_crash_loop)
-                    || (!awaits_update && !placement.matches_spec(id, spec)))
-        });
+        let declared = vm.map(|vm| &vm.spec);
+        let desired = match vm {
+            Some(vm) if vm.running && usize::from(id.replica) < vm.spec.runners.len() => match rollout {
+                Some(rollout) => Some(rollout.spec(&vm.spec, id.replica, replica_phase)),
+                None => Some(&vm.spec),
+            },
+            _ => None,
+        };
+
         let reservation = placement.map(|placement| (placement.node, placement.reserved));
         self.disks.move_reservation(id, self.instances.holders.get(id).copied(), reservation);
         self.instances.set(id, reservation);
-        self.unplaced
-            .set(id, instance.zip(waits).map(|(instance, spec)| QueueOrder::of(instance, spec, self.strategy)));
-        match instance.zip(spec).and_then(|(instance, spec)| Arrival::of(instance, spec)) {
-            Some(arrival) => self.arrivals.insert(id.clone(), arrival),
-            None => self.arrivals.remove(id),
-        };
+
+        // These apply only to an instance that exists and should run.
+        let mut queue_order = None;
+        let mut arrival = None;
+        let mut is_outdated = false;
+        let mut priority = Priority::default();
+        if let Some(instance) = instance
+            && let Some(spec) = desired
+        {
+            if let Some(placement) = placement {
+                let awaits_update = rollout.is_some_and(|rollout| rollout.holds_back(replica_phase));
+                is_outdated = !placement.stopping
+                    && (must_evacuate
+                        || instance.should_move_for_crash_loop()
+                        || (!awaits_update && !placement.matches_spec(id, spec)));
+                arrival = Arrival::of(instance, spec);
+                priority = spec.priority;
+            } else if instance.final_exit(id, spec).is_none() {
+                queue_order = Some(QueueOrder::of(instance, spec, self.strategy));
+            }
+        }
+        self.unplaced.set(id, queue_order);
+        set(&mut self.outdated, id, is_outdated);
+        if let Some(arrival) = arrival {
+            self.arrivals.insert(id.clone(), arrival);
+        } else {
+            self.arrivals.remove(id);
+        }
+        if priority == Priority::default() {
+            self.priorities.remove(id);
+        } else {
+            self.priorities.insert(id.clone(), priority);
+        }
+
         set(&mut self.in_transit, id, instance.and_then(Instance::next_node).is_some());
         set(&mut self.failed_starts, id, instance.and_then(Instance::failed_start).is_some());
-        set(&mut self.outdated, id, is_outdated);
         set(&mut self.provisional, id, placement.is_some_and(|placement| placement.is_provisional));
         set(&mut self.stopping, id, placement.is_some_and(|placement| placement.stopping));
         set(&mut self.held, id, placement.is_some_and(|placement| placement.is_held && !placement.stopping));
-        match placement.and(spec).map(|spec| spec.priority).filter(|priority| *priority != Priority::default()) {
-            Some(priority) => self.priorities.insert(id.clone(), priority),
-            None => self.priorities.remove(id),
-        };
-        let of_qemu = placement.filter(|placement| placement.constraints.hypervisor == Hypervisor::Qemu);
-        match of_qemu.zip(vm).filter(|(placement, (vm, _))| placement.unit.disk_limits != vm.spec.disk_limits) {
-            Some((_, (vm, _))) => self.disk_limits.insert(id.clone(), vm.spec.disk_limits),
-            None => self.disk_limits.remove(id),
-        };
-        self.standbys.set(id, instance, vm.map(|(vm, _)| &vm.spec), must_evacuate);
+
+        // Only QEMU supports disk limits.
+        if let Some(placement) = placement
+            && let Some(declared) = declared
+            && placement.constraints.hypervisor == Hypervisor::Qemu
+            && placement.unit.disk_limits != declared.disk_limits
+        {
+            self.disk_limits.insert(id.clone(), declared.disk_limits);
+        } else {
+            self.disk_limits.remove(id);
+        }
+
+        self.standbys.set(id, instance, declared, must_evacuate);
         self.migrations.set(id, instance);
-        self.runners.set(id, placement, vm.map(|(vm, _)| &vm.spec), instance.and(rollout));
+        // A rollout reserves a runner only for a replica that exists and whose VM is declared.
+        let reserving_rollout = if instance.is_some() && vm.is_some() { rollout } else { None };
+        self.runners.set(id, placement, declared, reserving_rollout);
     }
 
     fn set_task(&mut self, id: TaskId, task: Option<&Task>) {

@@ -78,6 +78,7 @@ impl State {
     pub(super) fn rows(&self, dirty: Dirty) -> Vec<RowChange> {
         let mut changes = Vec::new();
         let mut put = |table, key: Vec<u8>, value: Option<Arc<[u8]>>| changes.push(RowChange { table, key, value });
+
         if dirty.cluster {
             put(Table::Cluster, Vec::new(), row(self.cluster.as_ref()));
         }
@@ -90,7 +91,9 @@ impl State {
         if dirty.rolling_reboot {
             put(Table::Reboots, Vec::new(), row(self.rolling_reboot.as_ref()));
         }
+
         for id in dirty.nodes {
+            // A node's info and lease have their own tables, so they are left out of this row.
             let node = self.nodes.get(&id).map(|node| Node { info: None, lease: Lease::default(), ..node.clone() });
             put(Table::Nodes, number(id.0), row(node.as_ref()));
         }
@@ -101,29 +104,32 @@ impl State {
         for id in dirty.node_liveness {
             put(Table::WorkerStatus, number(id.0), row(self.node_liveness.get(&id)));
         }
+
         for name in dirty.vms {
             put(Table::Vms, text(&name), self.vms.get(&name).map(Packed::bytes));
         }
         for id in dirty.instances {
+            // An instance with only default values needs no row, because its VM implies it.
             let instance = self.instances.get(&id).filter(|instance| **instance != Instance::default());
             put(Table::Placements, text(&id), row(instance));
         }
         for id in dirty.tasks {
             put(Table::Tasks, number(id.0), row(self.tasks.get(&id)));
         }
+
         for index in dirty.manifests {
             put(Table::Manifests, number(index), row(self.manifests.get(&index)));
         }
-        dirty
-            .pending_manifests
-            .iter()
-            .for_each(|id| put(Table::Held, number(id.0), row(self.pending_manifests.get(id))));
+        for id in dirty.pending_manifests {
+            put(Table::Held, number(id.0), row(self.pending_manifests.get(&id)));
+        }
         for hash in &dirty.manifest_contents {
             put(Table::ManifestContents, text(hash), row(self.manifest_contents.by_manifest.get(hash)));
         }
         for hash in &dirty.manifest_parts {
             put(Table::ManifestParts, text(hash), self.manifest_contents.parts.get(hash).map(Packed::bytes));
         }
+
         for id in dirty.tokens {
             put(Table::Tokens, number(id.0), row(self.tokens.get(&id)));
         }
@@ -134,26 +140,38 @@ impl State {
         for event in dirty.events {
             put(Table::Events, number(event), self.events.row(event).map(Packed::bytes));
         }
-        dirty.retained_volumes.iter().for_each(|id| put(Table::Kept, text(id), row(self.retained_volumes.get(id))));
+
+        for id in dirty.retained_volumes {
+            put(Table::Kept, text(&id), row(self.retained_volumes.get(&id)));
+        }
         for id in dirty.directories {
             put(Table::Directories, number(id.0), row(self.directories.get(&id)));
         }
+
         for name in dirty.rollouts {
             put(Table::Rollouts, text(&name), row::<Rollout>(self.rollouts.get(&name)));
         }
-        let earlier = |name: &VmName| self.previous_specs.get(name).map(Packed::bytes);
-        dirty.previous_specs.iter().for_each(|name| put(Table::Earlier, text(name), earlier(name)));
-        dirty
-            .last_scheduled
-            .iter()
-            .for_each(|name| put(Table::Occasions, text(name), row(self.last_scheduled.get(name))));
-        dirty.saved_files.iter().for_each(|id| put(Table::Files, text(id), row(self.saved_files.get(id))));
-        dirty.users.iter().for_each(|name| put(Table::Users, text(name), row(self.users.get(name))));
-        dirty.traces.iter().for_each(|id| put(Table::Traces, text(id), row(self.traces.get(id))));
+        for name in dirty.previous_specs {
+            put(Table::Earlier, text(&name), self.previous_specs.get(&name).map(Packed::bytes));
+        }
+
+        for name in dirty.last_scheduled {
+            put(Table::Occasions, text(&name), row(self.last_scheduled.get(&name)));
+        }
+        for id in dirty.saved_files {
+            put(Table::Files, text(&id), row(self.saved_files.get(&id)));
+        }
+        for name in dirty.users {
+            put(Table::Users, text(&name), row(self.users.get(&name)));
+        }
+        for id in dirty.traces {
+            put(Table::Traces, text(&id), row(self.traces.get(&id)));
+        }
         #[cfg(feature = "next-level")]
         for id in dirty.upgrade_probes {
             put(Table::Greetings, number(id.0), row(self.upgrade_probes.get(&id)));
         }
+
         changes
     }
 
@@ -304,22 +322,27 @@ impl StateLoader {
             let level = state.cluster.as_ref().map(|cluster| cluster.level).filter(|level| *level > Level::NEWEST);
             return Err(RowError { why: level.map_or(error.why, Unreadable::Newer), ..error });
         }
+
         state.nodes = self.nodes.into_iter().collect();
         state.node_liveness = self.node_liveness.into_iter().collect();
         state.vms = self.vms.into_iter().collect();
         state.runners = self.runners.into_iter().collect();
-        state.runners.keys().for_each(|key| state.runners_digest.toggle(*key));
+        for key in state.runners.keys() {
+            state.runners_digest.toggle(*key);
+        }
         state.tasks = self.tasks.into_iter().collect();
         state.manifests = self.manifests.into_iter().collect();
         state.pending_manifests = self.pending_manifests.into_iter().collect();
         state.tokens = self.tokens.into_iter().collect();
         state.events = EventLog::from_rows(self.events);
+
         for (id, info) in node_infos {
             state.nodes.get_mut(&id).ok_or_else(|| orphan_row_error(Table::Workers, id))?.info = Some(info);
         }
         for (id, lease) in leases {
             state.nodes.get_mut(&id).ok_or_else(|| orphan_row_error(Table::Leases, id))?.lease = lease;
         }
+
         state.instances = all_instances(instances, &state);
         state.rebuild_indexes();
         Ok(state)

@@ -9,7 +9,7 @@ use blixard_model::manifest::{InvalidField, Manifest, Service, Services};
 use blixard_model::network::PathFault;
 use blixard_model::refusal::Refusal;
 use blixard_model::service::{Backends, Departure, Replica, ServiceDirectory, ServiceReport, StopDelay};
-use blixard_model::types::{InstanceId, NodeId, VmName};
+use blixard_model::types::{AddressRange, InstanceId, NodeId, VmName};
 use blixard_model::unit::VmUnit;
 
 use super::{Instance, Placement, State};
@@ -56,26 +56,39 @@ impl State {
         if manifest.services.is_empty() {
             return Ok(addresses);
         }
+
         let assigned = self.instances.values().flat_map(Instance::addresses).flat_map(|assigned| &assigned.ips);
         let mut taken: BTreeSet<_> = assigned.copied().chain(self.taken_service_addresses()).collect();
         taken.extend(self.reserved_addresses().hosts.keys());
+
         for (vm, service) in &manifest.services {
-            let mut new = service.floating_addresses().into_iter().filter(|ip| self.floating_service(*ip).is_none());
-            if let Some(ip) = new.find(|ip| taken.contains(&IpAddr::V4(*ip))) {
-                return Err(refusal(vm, ".publish", ServiceViolation::UnusableAddress(ip)));
+            for ip in service.floating_addresses() {
+                let is_new = self.floating_service(ip).is_none();
+                if is_new && taken.contains(&IpAddr::V4(ip)) {
+                    return Err(refusal(vm, ".publish", ServiceViolation::UnusableAddress(ip)));
+                }
             }
-            let network = service.network.as_deref().filter(|_| service.internal);
-            let Some(range) = network.and_then(|name| manifest.ranges(name).next()) else { continue };
-            // After a rollback, guests may still have the former address.
-            let booted =
-                self.instances_of(vm).filter_map(|(_, instance)| instance.placement.as_ref()?.unit.service_ip());
-            let known = self.service_address(vm).into_iter().chain(booted).find(|ip| range.contains(&(*ip).into()));
-            let free = || (ipv4(range.first)?..=ipv4(range.last)?).rfind(|ip| !taken.contains(&IpAddr::V4(*ip)));
-            let ip = known.or_else(free).ok_or_else(|| refusal(vm, ".internal", ServiceViolation::NetworkFull))?;
-            taken.insert(ip.into());
-            addresses.insert(vm.clone(), ip);
+
+            if service.internal
+                && let Some(network) = &service.network
+                && let Some(range) = manifest.ranges(network).next()
+            {
+                let Some(ip) = self.known_service_address(vm, range).or_else(|| highest_free(range, &taken)) else {
+                    return Err(refusal(vm, ".internal", ServiceViolation::NetworkFull));
+                };
+                taken.insert(ip.into());
+                addresses.insert(vm.clone(), ip);
+            }
         }
         Ok(addresses)
+    }
+
+    /// Returns the internal address in `range` that the service of `vm` already has, or else that one of its guests
+    /// has. After a rollback, guests may still have the former address.
+    fn known_service_address(&self, vm: &VmName, range: AddressRange) -> Option<Ipv4Addr> {
+        let of_guests =
+            self.instances_of(vm).filter_map(|(_, instance)| instance.placement.as_ref()?.unit.service_ip());
+        self.service_address(vm).into_iter().chain(of_guests).find(|ip| range.contains(&IpAddr::V4(*ip)))
     }
 
     pub(super) fn set_service_addresses(&mut self, addresses: BTreeMap<VmName, Ipv4Addr>) {
@@ -218,6 +231,13 @@ impl State {
             epoch: self.nodes.get(&node).map(|member| member.lease.epoch).unwrap_or_default(),
         }
     }
+}
+
+/// Returns the highest address of an IPv4 range that is not taken.
+fn highest_free(range: AddressRange, taken: &BTreeSet<IpAddr>) -> Option<Ipv4Addr> {
+    let first = ipv4(range.first)?;
+    let last = ipv4(range.last)?;
+    (first..=last).rfind(|ip| !taken.contains(&IpAddr::V4(*ip)))
 }
 
 fn departure(placement: &Placement) -> Option<Departure> {

@@ -34,28 +34,43 @@ impl State {
         if trace.is_none() && self.traces.is_empty() {
             return;
         }
+
         // An action without a trace clears the trace of an earlier action.
-        let affected = if action.is_some() { self.affected_instances() } else { BTreeSet::new() };
-        for id in affected {
-            self.set_trace(id, trace);
-        }
-        let completed = self.dirty.new_events.iter().filter_map(|event| match event {
-            EventKind::Instance { instance, what: InstanceEvent::Started | InstanceEvent::Exited(_), .. } => {
-                Some(instance)
+        if action.is_some() {
+            for id in self.affected_instances() {
+                self.set_trace(id, trace);
             }
-            EventKind::Instance { instance, what: InstanceEvent::Lost(_), .. } if action.is_none() => Some(instance),
-            _ => None,
-        });
-        let mut ended: Vec<_> = completed.cloned().collect();
-        // An instance that was never placed has no row, so only its VM is dirty.
-        let of_vms = self.dirty.vms.iter().flat_map(|vm| {
-            let id = |replica| InstanceId { vm: vm.clone(), replica };
-            self.traces.range(id(0)..=id(u16::MAX)).map(|(id, _)| id)
-        });
-        ended.extend(self.dirty.instances.iter().chain(of_vms).filter(|id| !self.instances.contains_key(*id)).cloned());
+        }
+
+        let mut ended = self.removed_instances();
+        for event in &self.dirty.new_events {
+            let EventKind::Instance { instance, what, .. } = event else { continue };
+            let ends_trace = match what {
+                InstanceEvent::Started | InstanceEvent::Exited(_) => true,
+                InstanceEvent::Lost(_) => action.is_none(),
+                _ => false,
+            };
+            if ends_trace {
+                ended.push(instance.clone());
+            }
+        }
         for id in ended {
             self.set_trace(id, None);
         }
+    }
+
+    /// Returns the instances that the current entry has removed and that may have a trace.
+    fn removed_instances(&self) -> Vec<InstanceId> {
+        let mut candidates: Vec<_> = self.dirty.instances.iter().collect();
+
+        // An instance that was never placed has no row, so only its VM is dirty.
+        for vm in &self.dirty.vms {
+            let first = InstanceId { vm: vm.clone(), replica: 0 };
+            let last = InstanceId { vm: vm.clone(), replica: u16::MAX };
+            candidates.extend(self.traces.range(first..=last).map(|(id, _)| id));
+        }
+
+        candidates.into_iter().filter(|id| !self.instances.contains_key(*id)).cloned().collect()
     }
 
     fn affected_instances(&self) -> BTreeSet<InstanceId> {

@@ -158,11 +158,16 @@ fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     CONFIG_ENTRIES.check("resources.hypervisors", host.hypervisors.len())?;
     HOST_FACTS.check("the host's IP addresses", host.addresses.len())?;
     HOST_FACTS.check("the host's port errors", host.port_faults.len())?;
+
     CAPABILITIES.check("the needs that the host meets", host.capabilities.len())?;
     CAPABILITIES.check("the host's shared mounts", host.storage_ids.len())?;
-    host.storage_ids.keys().try_for_each(|path| MESSAGE.check("a mount point of the host", path.len()))?;
-    TUNNEL_HOSTS
-        .check("the faults of the host's tunnel", host.tunnel.as_ref().map_or(0, |tunnel| tunnel.faults.len()))?;
+    for path in host.storage_ids.keys() {
+        MESSAGE.check("a mount point of the host", path.len())?;
+    }
+
+    if let Some(tunnel) = &host.tunnel {
+        TUNNEL_HOSTS.check("the faults of the host's tunnel", tunnel.faults.len())?;
+    }
     if let Some(report) = &host.services {
         let count = report.departed.len() + report.attached.len() + report.held.len() + report.released.len();
         REPORTED.check("the host's report on services", count)?;
@@ -172,6 +177,9 @@ fn check_host(host: &NodeInfo) -> Result<(), Excess> {
         EXAMINED_RUNNERS.check("the runners that the host lacks", count)?;
         EXAMINED_RUNNERS.check("the runners of disk images", runners.images.len())?;
     }
-    let mut messages = host.port_faults.iter().chain(&host.no_fence);
-    messages.try_for_each(|message| MESSAGE.check("an error message of the host", message.len()))
+
+    for message in host.port_faults.iter().chain(&host.no_fence) {
+        MESSAGE.check("an error message of the host", message.len())?;
+    }
+    Ok(())
 }

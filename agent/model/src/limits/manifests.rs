@@ -22,21 +22,25 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
     let Manifest { vms, nodes, networks, .. } = manifest;
     VMS.check("vms", vms.len())?;
     DECLARED_HOSTS.check("nodes", nodes.len())?;
+
     NETWORKS.check("networks", networks.len())?;
     for (name, ranges) in networks {
         NETWORK_NAME.check("a key of networks", name.len())?;
         RANGES.check(format_args!("networks.{name}"), ranges.len())?;
     }
+
     PRIVATE_NETWORKS.check("privateNetworks", manifest.private_networks.len())?;
     for (name, network) in &manifest.private_networks {
         let ports = network.host_ports.values().flatten().count();
         PUBLISHED_PORTS.check(format_args!("privateNetworks.{name}.hostPorts"), ports)?;
     }
+
     NETWORKS.check("antiSpoofing", manifest.anti_spoofing.len())?;
     for (name, gateways) in &manifest.anti_spoofing {
         NETWORK_NAME.check("a key of antiSpoofing", name.len())?;
         GATEWAYS.check(format_args!("antiSpoofing.{name}"), gateways.len())?;
     }
+
     let mut instances = 0;
     let mut addressed = 0;
     let mut interfaces = 0;
@@ -49,9 +53,11 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
         addressed += if spec.addresses.is_empty() { 0 } else { replicas };
         copies += replicas * copied_bytes(spec);
     }
+
     check_services(manifest)?;
     check_firewalls(manifest)?;
     check_related_instances(vms)?;
+
     INSTANCES.check("vms (replicas of all VMs)", instances)?;
     ADDRESSED_INTERFACES.check("vms (replicas times addresses)", interfaces)?;
     // A placement with addresses has a copy of all ranges, for its anti-spoofing rules.
@@ -119,19 +125,23 @@ pub fn check_vm(name: &VmName, spec: &VmSpec) -> Result<(), Excess> {
     REPLICAS.check(format_args!("vms.{name}.runners"), spec.runners.len())?;
     SYSTEM.check(format_args!("vms.{name}.system"), spec.system.len())?;
     check_labels(format_args!("vms.{name}.requires"), &spec.requires)?;
+
     USES.check(format_args!("vms.{name}.uses"), spec.uses.len())?;
     for (index, used) in spec.uses.iter().enumerate() {
         USE.check(format_args!("vms.{name}.uses[{index}]"), used.len())?;
     }
     USES.check(format_args!("vms.{name}.needs"), spec.needs.len())?;
+
     INTERFACES.check(format_args!("vms.{name}.addresses"), spec.addresses.len())?;
     for (index, network) in spec.addresses.iter().enumerate() {
         NETWORK_NAME.check(format_args!("vms.{name}.addresses[{index}]"), network.len())?;
     }
+
     for (field, check) in [("ready", &spec.ready), ("live", &spec.live)] {
         let bytes = check.as_ref().map_or(0, |check| check.to_string().len());
         HEALTH_CHECK.check(format_args!("vms.{name}.{field}"), bytes)?;
     }
+
     if let Some(rules) = &spec.placement {
         let lengths = rules.lists().map(|(field, vms)| (field, vms.len()));
         for (field, length) in lengths.into_iter().chain([("preferredHosts", rules.preferred_hosts.len())]) {
@@ -139,6 +149,7 @@ pub fn check_vm(name: &VmName, spec: &VmSpec) -> Result<(), Excess> {
         }
         check_labels(format_args!("vms.{name}.placement.preferredLabels"), &rules.preferred_labels)?;
     }
+
     let copies = spec.runners.len() * copied_bytes(spec);
     VM_COPIES.check(format_args!("vms.{name} (replicas times the size of requires, needs and checks)"), copies)
 }

@@ -193,21 +193,24 @@ fn longest_chains<'a>(
     field: &str,
     edges: fn(&PlacementRules) -> &BTreeSet<VmName>,
 ) -> Result<BTreeMap<&'a VmName, usize>, InvalidField> {
-    let next = |vm: &VmName| vms[vm].placement.as_deref().into_iter().flat_map(edges);
+    let targets_of = |vm: &VmName| vms[vm].placement.as_deref().into_iter().flat_map(edges);
     let mut lengths = BTreeMap::new();
     let mut entered = BTreeSet::new();
-    for start in vms.iter().filter(|(_, spec)| spec.placement.is_some()).map(|(vm, _)| vm) {
-        let mut path = if entered.insert(start) { vec![start] } else { Vec::new() };
+
+    for (start, spec) in vms {
+        if spec.placement.is_none() || !entered.insert(start) {
+            continue;
+        }
+
+        let mut path = vec![start];
         while let Some(&vm) = path.last() {
-            match next(vm).find(|other| !lengths.contains_key(other)) {
-                Some(other) if entered.insert(other) => path.push(other),
-                Some(other) => {
-                    let cycle = path.iter().skip_while(|member| **member != other).take(MAX_LISTED_VMS);
-                    let cycle = cycle.chain([&other]).map(|member| (*member).clone()).collect();
-                    return Err(invalid(other, field, RuleViolation::Cycle(cycle)));
-                }
+            match targets_of(vm).find(|target| !lengths.contains_key(target)) {
+                Some(target) if entered.insert(target) => path.push(target),
+                // A VM that was entered but has no length yet is still on the path, so this rule closes a cycle.
+                Some(target) => return Err(invalid(target, field, cycle_through(target, &path))),
+                // All targets have their lengths, so that of this VM follows from them.
                 None => {
-                    let length = next(vm).map(|other| lengths[other] + 1).max().unwrap_or(0);
+                    let length = targets_of(vm).map(|target| lengths[target] + 1).max().unwrap_or(0);
                     lengths.insert(vm, length);
                     path.pop();
                 }
@@ -215,6 +218,12 @@ fn longest_chains<'a>(
         }
     }
     Ok(lengths)
+}
+
+/// Describes the cycle that leads from `first` along the rest of `path` and back to `first`.
+fn cycle_through(first: &VmName, path: &[&VmName]) -> RuleViolation {
+    let members = path.iter().copied().skip_while(|member| *member != first).take(MAX_LISTED_VMS);
+    RuleViolation::Cycle(members.chain([first]).cloned().collect())
 }
 
 /// Checks that no VM which must avoid `vm` is pinned to the same host.

@@ -190,34 +190,43 @@ pub fn invalid(vm: &VmName, field: &str, violation: ServiceViolation) -> Invalid
 }
 
 pub(super) fn validate(manifest: &Manifest) -> Result<(), InvalidField> {
+    // For each address and protocol, the published ranges: from the first port to the last port and the VM.
     let mut ports = BTreeMap::<_, BTreeMap<u16, (u16, &VmName)>>::new();
-    let mut users = BTreeMap::<_, BTreeMap<_, _>>::new();
+    // For each floating address, the services that publish ports on it.
+    let mut users = BTreeMap::<Ipv4Addr, BTreeMap<&VmName, &Service>>::new();
+
     for (vm, service) in &manifest.services {
         validate_settings(manifest, vm, service)?;
+
         for (index, published) in service.publish.iter().enumerate() {
             let wrong = |violation| Err(invalid(vm, &format!(".publish[{index}]"), violation));
+
             if let Some(ip) = published.address {
                 if !may_float(manifest, ip) {
                     return wrong(ServiceViolation::UnusableAddress(ip));
                 }
                 let users = users.entry(ip).or_default();
-                if users.insert(vm, service).is_none() {
-                    let mut others = users.iter().filter(|(other, _)| **other != vm);
-                    if let Some(violation) =
-                        others.find_map(|(name, other)| sharing_violation(ip, service, name, other))
-                    {
-                        return wrong(violation);
+                if !users.contains_key(vm) {
+                    for (&name, &other) in &*users {
+                        if let Some(violation) = sharing_violation(ip, service, name, other) {
+                            return wrong(violation);
+                        }
                     }
+                    users.insert(vm, service);
                 }
             }
+
             let Interval(first, last) = published.ports();
             if published.last_port.is_some() && (last <= first || published.guest_port != published.port) {
                 return wrong(ServiceViolation::Range);
             }
-            // The known ranges are disjoint, so only the last one that begins in time can overlap.
+
+            // The known ranges are disjoint, so only the last one that begins at or before `last` can overlap.
             let taken = ports.entry((published.address, published.protocol)).or_default();
-            if let Some((_, (_, other))) = taken.range(..=last).next_back().filter(|(_, (end, _))| *end >= first) {
-                return wrong(ServiceViolation::PortTaken(VmName::clone(other)));
+            if let Some((_, &(other_last, other))) = taken.range(..=last).next_back()
+                && other_last >= first
+            {
+                return wrong(ServiceViolation::PortTaken(other.clone()));
             }
             taken.insert(first, (last, vm));
         }
@@ -239,6 +248,7 @@ fn sharing_violation(address: Ipv4Addr, service: &Service, name: &VmName, other:
 fn validate_settings(manifest: &Manifest, vm: &VmName, service: &Service) -> Result<(), InvalidField> {
     let wrong = |field, violation| Err(invalid(vm, field, violation));
     let Some(spec) = manifest.vms.get(vm) else { return wrong("", ServiceViolation::UnknownVm) };
+
     let network = service.network.as_ref();
     if !service.internal && service.publish.is_empty() {
         return wrong("", ServiceViolation::NoEffect);
@@ -246,6 +256,7 @@ fn validate_settings(manifest: &Manifest, vm: &VmName, service: &Service) -> Res
     if !has_replica_addresses(manifest, spec, network) {
         return wrong(".network", ServiceViolation::NoReplicaAddress);
     }
+
     if service.internal && network.is_none_or(|name| !manifest.private_networks.contains_key(name.as_str())) {
         return wrong(".internal", ServiceViolation::NotPrivate);
     }
@@ -255,9 +266,11 @@ fn validate_settings(manifest: &Manifest, vm: &VmName, service: &Service) -> Res
     {
         return wrong(".internal", ServiceViolation::NameTaken(id.vm));
     }
+
     if service.leave_seconds > MAX_LEAVE_SECONDS {
         return wrong(".leaveSeconds", ServiceViolation::LeaveSeconds);
     }
+
     // Without NAT, a guest has no route to the outside.
     let has_nat = network.and_then(|name| manifest.private_networks.get(name.as_str())).is_some_and(|own| own.nat);
     if service.keep_client_address && !has_nat {

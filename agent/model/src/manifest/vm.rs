@@ -278,40 +278,72 @@ impl VmSpec {
     ///
     /// Without `replica`, the result is stored with each manifest, so servers of all releases must compute the same.
     pub fn differences(&self, after: &Self, replica: Option<u16>) -> Vec<VmDifference> {
-        let runners = match replica.map(usize::from) {
-            Some(replica) => (self.runners.get(replica) != after.runners.get(replica)).then_some(VmDifference::Runner),
-            None => changed(self.runners.len(), after.runners.len())
-                .map(VmDifference::Replicas)
-                .or_else(|| (self.runners != after.runners).then_some(VmDifference::Runners)),
-        };
-        let memory = |spec: &Self| spec.request(STORED_SIZING).memory_mib;
-        let is_supervision_changed = (self.restart, self.notifies, &self.ready, &self.live, self.checks)
-            != (after.restart, after.notifies, &after.ready, &after.live, after.checks);
-        let updates = |spec: &Self| (spec.update_policy, spec.min_healthy_seconds, spec.probation_seconds);
-        let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
-        let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);
-        let parts = [
-            runners,
-            changed(self.vcpus, after.vcpus).map(VmDifference::Vcpus),
-            changed(memory(self), memory(after)).map(VmDifference::MemoryMib),
-            changed(self.disk_mib, after.disk_mib).map(VmDifference::DiskMib),
-            is_supervision_changed.then_some(VmDifference::Supervision),
-            (self.constraints() != after.constraints()).then_some(VmDifference::Constraints),
-            changed(self.failover, after.failover).map(VmDifference::Failover),
-            changed(self.priority, after.priority).map(VmDifference::Priority),
-            (updates(self) != updates(after)).then_some(VmDifference::UpdateSettings),
-            (self.min_available != after.min_available)
-                .then(|| VmDifference::MinAvailable([least(self), least(after)])),
-            (timeouts(self) != timeouts(after)).then_some(VmDifference::Timeouts),
-            changed(self.volumes.replicas, after.volumes.replicas)
-                .map(VmDifference::VolumeReplicas)
-                .or_else(|| (self.volumes != after.volumes).then_some(VmDifference::VolumeSettings)),
-            (self.migration != after.migration).then_some(VmDifference::MigrationSettings),
-            (self.placement != after.placement).then_some(VmDifference::PlacementRules),
-            (self.disk_limits != after.disk_limits).then_some(VmDifference::DiskLimits),
-            changed(self.router, after.router).map(VmDifference::Router),
-        ];
-        parts.into_iter().flatten().collect()
+        let mut differences = Vec::new();
+        differences.extend(self.runner_difference(after, replica));
+
+        let memory_before = self.request(STORED_SIZING).memory_mib;
+        let memory_after = after.request(STORED_SIZING).memory_mib;
+        differences.extend(changed(self.vcpus, after.vcpus).map(VmDifference::Vcpus));
+        differences.extend(changed(memory_before, memory_after).map(VmDifference::MemoryMib));
+        differences.extend(changed(self.disk_mib, after.disk_mib).map(VmDifference::DiskMib));
+
+        if self.restart != after.restart
+            || self.notifies != after.notifies
+            || self.ready != after.ready
+            || self.live != after.live
+            || self.checks != after.checks
+        {
+            differences.push(VmDifference::Supervision);
+        }
+        if self.constraints() != after.constraints() {
+            differences.push(VmDifference::Constraints);
+        }
+        differences.extend(changed(self.failover, after.failover).map(VmDifference::Failover));
+        differences.extend(changed(self.priority, after.priority).map(VmDifference::Priority));
+
+        if self.update_policy != after.update_policy
+            || self.min_healthy_seconds != after.min_healthy_seconds
+            || self.probation_seconds != after.probation_seconds
+        {
+            differences.push(VmDifference::UpdateSettings);
+        }
+        if self.min_available != after.min_available {
+            let available = [self, after].map(|spec| spec.runners.len() - spec.max_unavailable());
+            differences.push(VmDifference::MinAvailable(available));
+        }
+        if self.start_timeout_seconds != after.start_timeout_seconds
+            || self.stop_timeout_seconds != after.stop_timeout_seconds
+        {
+            differences.push(VmDifference::Timeouts);
+        }
+
+        if let Some(replicas) = changed(self.volumes.replicas, after.volumes.replicas) {
+            differences.push(VmDifference::VolumeReplicas(replicas));
+        } else if self.volumes != after.volumes {
+            differences.push(VmDifference::VolumeSettings);
+        }
+        if self.migration != after.migration {
+            differences.push(VmDifference::MigrationSettings);
+        }
+        if self.placement != after.placement {
+            differences.push(VmDifference::PlacementRules);
+        }
+        if self.disk_limits != after.disk_limits {
+            differences.push(VmDifference::DiskLimits);
+        }
+        differences.extend(changed(self.router, after.router).map(VmDifference::Router));
+        differences
+    }
+
+    /// Compares the runner of `replica`, or else the number of replicas and all their runners.
+    fn runner_difference(&self, after: &Self, replica: Option<u16>) -> Option<VmDifference> {
+        if let Some(replica) = replica.map(usize::from) {
+            (self.runners.get(replica) != after.runners.get(replica)).then_some(VmDifference::Runner)
+        } else if let Some(replicas) = changed(self.runners.len(), after.runners.len()) {
+            Some(VmDifference::Replicas(replicas))
+        } else {
+            (self.runners != after.runners).then_some(VmDifference::Runners)
+        }
     }
 
     /// Returns this release with the operating settings of `other`.
@@ -346,16 +378,19 @@ impl VmSpec {
 
     pub(super) fn validate(&self, vm: &VmName) -> Result<(), InvalidField> {
         let wrong = |field: &str, reason| Err(InvalidField::new(format!("vms.{vm}.{field}"), reason));
+
         if self.runners.is_empty() {
             return wrong("runners", Violation::NoRunner);
         }
         if self.runners.len() > MAX_REPLICAS {
             return wrong("runners", Violation::TooManyRunners(self.runners.len()));
         }
+
         let machine = self.system.strip_suffix("-linux").unwrap_or_default();
         if machine.is_empty() || !machine.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
             return wrong("system", Violation::System(self.system.clone()));
         }
+
         if self.vcpus == 0 {
             return wrong("vcpus", Violation::NoVcpu);
         }
@@ -366,8 +401,11 @@ impl VmSpec {
         if self.memory_mib.checked_add(overhead).is_none() {
             return wrong("memoryMiB", Violation::MemoryOverflow);
         }
-        if let Some(least) = self.min_available.filter(|least| usize::from(*least) >= self.runners.len()) {
-            return wrong("minAvailable", Violation::MinAvailable(least, self.runners.len()));
+
+        if let Some(min_available) = self.min_available
+            && usize::from(min_available) >= self.runners.len()
+        {
+            return wrong("minAvailable", Violation::MinAvailable(min_available, self.runners.len()));
         }
         if let Some(key) = self.requires.keys().find(|key| key.is_empty() || key.len() > MAX_LABEL_KEY_BYTES) {
             return wrong("requires", Violation::LabelKey(key.clone()));
@@ -381,10 +419,14 @@ impl VmSpec {
         if self.needs.len() > MAX_USES {
             return wrong("needs", Violation::TooManyNeeds);
         }
+
         if !self.disk_limits.is_unlimited() && self.hypervisor != Hypervisor::Qemu {
             return wrong("diskLimits", Violation::DiskLimitsNeedQemu(self.hypervisor));
         }
-        self.volumes.violation(self).map_or(Ok(()), |violation| wrong("volumes.replicas", violation))
+        if let Some(violation) = self.volumes.violation(self) {
+            return wrong("volumes.replicas", violation);
+        }
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The address at which other hosts reach a node.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -16,16 +16,6 @@ pub struct Address(String);
 impl FromStr for Address {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let is_name = |host: &str| {
-            let inner = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'.';
-            (1..=253).contains(&host.len()) && host.bytes().all(inner)
-        };
-        let is_ipv6 = |host: &str| host.parse::<std::net::Ipv6Addr>().is_ok();
-        let is_host = |host: &str| match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            Some(ip) => is_ipv6(ip),
-            None => is_name(host),
-        };
-        let is_port = |port: &str| port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|p| p > 0);
         match text.rsplit_once(':') {
             Some((host, port)) if is_host(host) && is_port(port) => Ok(Self(text.to_owned())),
             _ => Err(InvalidValue::Address { text: excerpt(text) }),
@@ -71,6 +61,19 @@ impl Address {
             }
         }
     }
+}
+
+/// Returns whether `host` is an IPv6 address in brackets, or has the length and characters of a name or IPv4 address.
+fn is_host(host: &str) -> bool {
+    if let Some(ip) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        return ip.parse::<Ipv6Addr>().is_ok();
+    }
+    (1..=253).contains(&host.len()) && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
+}
+
+/// Returns whether `port` is a number from 1 to 65535 without a sign.
+fn is_port(port: &str) -> bool {
+    port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|number| number > 0)
 }
 
 fn fault_of_ip(ip: IpAddr) -> Option<&'static str> {

@@ -42,6 +42,29 @@ impl HealthCheck {
     }
 }
 
+/// Parses an `exec:`, `tcp://` or `http://` check.
+fn parse_check(text: &str) -> Option<HealthCheck> {
+    if let Some(command) = text.strip_prefix("exec:").map(str::trim) {
+        let is_valid = (1..=MAX_COMMAND).contains(&command.chars().count()) && !command.contains(char::is_control);
+        return is_valid.then(|| HealthCheck { ip: None, method: CheckMethod::Exec(command.to_owned()) });
+    }
+
+    if let Some(at) = text.strip_prefix("tcp://") {
+        let (ip, port) = parse_at(at, None)?;
+        return Some(HealthCheck { ip, method: CheckMethod::Tcp(port) });
+    }
+
+    let rest = text.strip_prefix("http://")?;
+    let (at, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    // The path becomes part of an HTTP request line, which allows no spaces, control characters or fragment.
+    if !path.bytes().all(|byte| byte.is_ascii_graphic()) || path.contains('#') {
+        return None;
+    }
+    let path = if path.is_empty() { "/" } else { path };
+    let (ip, port) = parse_at(at, Some(80))?;
+    Some(HealthCheck { ip, method: CheckMethod::Http(port, path.to_owned()) })
+}
+
 /// Parses an address and a port, either of which may be missing. `port` is the default port.
 fn parse_at(at: &str, port: Option<u16>) -> Option<(Option<IpAddr>, u16)> {
     let with_port = || Some((None, at.strip_prefix(':')?.parse().ok()?));
@@ -57,24 +80,7 @@ fn parse_at(at: &str, port: Option<u16>) -> Option<(Option<IpAddr>, u16)> {
 impl FromStr for HealthCheck {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let parsed = || {
-            if let Some(command) = text.strip_prefix("exec:").map(str::trim) {
-                let is_valid =
-                    (1..=MAX_COMMAND).contains(&command.chars().count()) && !command.contains(char::is_control);
-                return is_valid.then(|| Self { ip: None, method: CheckMethod::Exec(command.to_owned()) });
-            }
-            if let Some(at) = text.strip_prefix("tcp://") {
-                return parse_at(at, None).map(|(ip, port)| Self { ip, method: CheckMethod::Tcp(port) });
-            }
-            let rest = text.strip_prefix("http://")?;
-            let (at, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            // The path becomes part of an HTTP request line.
-            let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic()) && !path.contains('#');
-            let path = if path.is_empty() { "/" } else { path };
-            let (ip, port) = parse_at(at, Some(80)).filter(|_| is_plain)?;
-            Some(Self { ip, method: CheckMethod::Http(port, path.to_owned()) })
-        };
-        parsed().ok_or_else(|| InvalidValue::Check { text: excerpt(text) })
+        parse_check(text).ok_or_else(|| InvalidValue::Check { text: excerpt(text) })
     }
 }
 

@@ -58,19 +58,12 @@ impl Need {
 impl FromStr for Need {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let is_link = |name: &str| {
-            let known = |b: u8| b.is_ascii_graphic() && !b"/:".contains(&b);
-            (1..=MAX_LINK).contains(&name.len()) && name.bytes().all(known) && name != "." && name != ".."
-        };
-        let is_directory =
-            |path: &str| path.starts_with('/') && path.len() <= MAX_PATH && !path.contains(char::is_control);
-        let is_path = |path: &str| is_directory(path) && !path.contains(' ');
         match text.split_once(':') {
-            Some(("bridge", name)) if is_link(name) => Ok(Self::Bridge(name.to_owned())),
-            Some(("link", name)) if is_link(name) => Ok(Self::Link(name.to_owned())),
-            Some(("file", path)) if is_path(path) => Ok(Self::File(path.to_owned())),
-            Some(("mount", path)) if is_path(path) => Ok(Self::Mount(path.to_owned())),
-            Some(("directory", path)) if is_directory(path) => Ok(Self::Directory(path.to_owned())),
+            Some(("bridge", name)) if is_interface_name(name) => Ok(Self::Bridge(name.to_owned())),
+            Some(("link", name)) if is_interface_name(name) => Ok(Self::Link(name.to_owned())),
+            Some(("file", path)) if is_path_without_spaces(path) => Ok(Self::File(path.to_owned())),
+            Some(("mount", path)) if is_path_without_spaces(path) => Ok(Self::Mount(path.to_owned())),
+            Some(("directory", path)) if is_absolute_path(path) => Ok(Self::Directory(path.to_owned())),
             Some(("network", name)) => name.parse().map(Self::Network),
             Some(("usb", device)) => {
                 UsbSelector::parse(device).map(Self::Usb).ok_or_else(|| InvalidValue::Need { text: excerpt(text) })
@@ -79,6 +72,20 @@ impl FromStr for Need {
             _ => Err(InvalidValue::Need { text: excerpt(text) }),
         }
     }
+}
+
+fn is_interface_name(name: &str) -> bool {
+    let has_valid_characters = name.bytes().all(|byte| byte.is_ascii_graphic() && !b"/:".contains(&byte));
+    (1..=MAX_LINK).contains(&name.len()) && has_valid_characters && name != "." && name != ".."
+}
+
+/// Returns whether `path` is absolute, not too long, and free of control characters.
+fn is_absolute_path(path: &str) -> bool {
+    path.starts_with('/') && path.len() <= MAX_PATH && !path.contains(char::is_control)
+}
+
+fn is_path_without_spaces(path: &str) -> bool {
+    is_absolute_path(path) && !path.contains(' ')
 }
 
 impl fmt::Display for Need {

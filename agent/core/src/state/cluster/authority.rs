@@ -221,8 +221,10 @@ mod tests {
             let mut fixture = Fixture::of_nodes(2);
             rotate(&mut fixture, NEW);
             let step = cluster(&fixture).rotation_step().unwrap();
-            for node in (1..=2).filter(|_| is_outgoing) {
-                report(&mut fixture, node, step);
+            if is_outgoing {
+                for node in 1..=2 {
+                    report(&mut fixture, node, step);
+                }
             }
             let first = InitialNode::Survivor(NodeId(1));
             fixture.state.begin_epoch(EpochOrigin::Recovered, first, 7, Timestamp(1)).unwrap();

@@ -78,11 +78,14 @@ impl State {
     /// unknown, so every server stops once all reachable servers have reported.
     pub fn divergence(&self, node: NodeId) -> Option<Divergence> {
         let check = self.consistency_check.as_ref()?;
-        let has_no_majority = || {
-            let all_reported = self.servers().all(|(id, _)| !self.is_alive(*id) || check.hashes.contains_key(id));
-            all_reported && check.agreeing_servers() <= self.servers().count() / 2
-        };
-        check.diverged.get(&node).copied().or_else(|| check.difference(node).filter(|_| has_no_majority()))
+        if let Some(divergence) = check.diverged.get(&node) {
+            return Some(*divergence);
+        }
+
+        let difference = check.difference(node)?;
+        let all_reported = self.servers().all(|(id, _)| !self.is_alive(*id) || check.hashes.contains_key(id));
+        let has_no_majority = all_reported && check.agreeing_servers() <= self.servers().count() / 2;
+        if has_no_majority { Some(difference) } else { None }
     }
 
     pub(in crate::state) fn begin_consistency_check(&mut self, index: u64) -> Reply {

@@ -39,9 +39,11 @@ impl State {
             }
             return Reply::Done;
         };
-        let is_evacuating = self.is_evacuating(node);
-        let member = self.nodes.get_mut(&node).filter(|_| is_evacuating);
-        if let Some(member) = member.filter(|member| member.accepted_downtime != Downtime::All) {
+
+        if self.is_evacuating(node)
+            && let Some(member) = self.nodes.get_mut(&node)
+            && member.accepted_downtime != Downtime::All
+        {
             member.accepted_downtime.clone_from(downtime);
             self.dirty.nodes.insert(node);
         }

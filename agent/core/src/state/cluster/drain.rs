@@ -32,6 +32,7 @@ impl State {
         if member.leaving {
             return Err(Refusal::AvailabilityOfLeavingNode { node: member.name.clone() });
         }
+
         // A reboot must not uncordon a node that an operator cordoned or drained.
         let availability = match (availability, member.availability) {
             (Availability::Rebooting, Availability::Cordoned | Availability::Draining) => Availability::Draining,
@@ -48,6 +49,7 @@ impl State {
             self.reset_migration_failures(node);
             self.record_node_event(node, NodeEvent::Availability(availability));
         }
+
         if volumes == LocalVolumes::Abandon {
             self.abandon_volumes(node);
         }
@@ -86,22 +88,26 @@ impl State {
     pub(in crate::state) fn record_boot(&mut self, node: NodeId, boot: Hash, at: Timestamp) {
         let records_time = self.level() >= Some(BOOT_TIME_SINCE);
         let Some(member) = self.nodes.get_mut(&node).filter(|member| member.boot != Some(boot)) else { return };
+
         let is_first = member.boot.replace(boot).is_none();
         member.booted_at = (records_time && !is_first).then_some(at);
         if member.accepted_downtime == Downtime::All || member.availability == Availability::Rebooting {
             member.accepted_downtime = Downtime::None;
         }
         self.dirty.nodes.insert(node);
+
         if let EpochPhase::Armed(arming) = member.lease.phase {
             member.lease.phase = EpochPhase::Rebooted(arming);
             self.dirty.leases.insert(node);
         }
+
         let is_uncordoned = member.availability == Availability::Rebooting;
         if is_uncordoned {
             member.availability = Availability::Active;
             member.moves_volumes = false;
             member.live_mode = LiveMode::Auto;
         }
+
         if !is_first {
             self.record_node_event(node, NodeEvent::Booted);
             self.record_boot_in_shutdown(node, at);
@@ -145,6 +151,7 @@ impl State {
             return Err(Refusal::InstanceNotDesired { instance: id.clone() });
         };
         self.check_none_absent()?;
+
         let instance = self.instances.get(id).expect("every declared replica has an instance");
         let Some(placement) = &instance.placement else {
             if volumes == LocalVolumes::Abandon && self.has_added_copy(id, to) {
@@ -154,6 +161,7 @@ impl State {
             }
             return Err(Refusal::MoveNotPlaced { instance: id.clone() });
         };
+
         let from = placement.node;
         // Abandoning the volumes recreates the instance, which is useful even on the same node.
         let recreates = volumes == LocalVolumes::Abandon && self.tracks_volumes() && self.volumes_on(id).is_some();
@@ -163,6 +171,7 @@ impl State {
         if self.volumes_on(id).is_some() && volumes == LocalVolumes::Keep {
             return Err(Refusal::MoveLosesVolumes { instance: id.clone(), node: self.node_ref(from) });
         }
+
         self.check_schedulable(to)?;
         if from != to {
             self.check_capacity(to, self.request(&spec))?;
@@ -171,6 +180,7 @@ impl State {
             let name = &self.nodes[&to].name;
             return Err(Refusal::MoveWithoutLease { instance: id.clone(), node: name.clone() });
         }
+
         if volumes == LocalVolumes::Abandon || !self.tracks_volumes() {
             self.abandon_instance_volumes(id);
         }

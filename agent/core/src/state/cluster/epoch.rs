@@ -86,35 +86,15 @@ impl State {
         at: Timestamp,
     ) -> Result<(NodeId, RaftId), BeginEpochError> {
         let cluster = self.cluster.as_mut().ok_or(BeginEpochError::NoCluster)?;
-        // All other members get a certificate from the issuing CA when they rejoin.
+        // All other members get a certificate from the issuing CA when they rejoin, so a CA rotation need not continue.
         cluster.rotation = None;
+
         let first = match initial_node {
-            InitialNode::Survivor(node) => {
-                if !self.nodes.contains_key(&node) {
-                    return Err(BeginEpochError::NotAMember { node });
-                }
-                node
-            }
-            InitialNode::Newcomer { host, replaces } => {
-                if let Some((node, member)) = self.node_named(&host.name) {
-                    if !replaces {
-                        return Err(BeginEpochError::NameTaken {
-                            name: host.name.clone(),
-                            address: member.address.clone(),
-                        });
-                    }
-                    // No copy counts as current, so all volumes of the member are abandoned.
-                    self.invalidate_all_copies();
-                    self.abandon_volumes(node);
-                    self.release_dead_node(node, at);
-                }
-                match self.admit(host, at) {
-                    Ok(Reply::Admitted { node, .. }) => node,
-                    Ok(reply) => unreachable!("a new node is either admitted or refused: {reply:?}"),
-                    Err(refusal) => return Err(BeginEpochError::Refused(refusal)),
-                }
-            }
+            InitialNode::Survivor(node) if self.nodes.contains_key(&node) => node,
+            InitialNode::Survivor(node) => return Err(BeginEpochError::NotAMember { node }),
+            InitialNode::Newcomer { host, replaces } => self.admit_newcomer(host, replaces, at)?,
         };
+
         let absent: BTreeMap<_, _> =
             self.nodes.keys().filter(|node| **node != first).map(|node| (*node, Absence::Away)).collect();
         for node in absent.keys() {
@@ -122,10 +102,11 @@ impl State {
                 self.node_liveness.insert(*node, NodeLiveness { alive: false, since: at });
             }
         }
+
         for node in self.nodes.values_mut() {
-            // The Raft group is new. Cancel removals: a node must not be dropped merely because nothing is known to run
-            // on it.
+            // The Raft group is new.
             node.raft = None;
+            // Cancel removals: a node must not be dropped merely because nothing is known to run on it.
             node.leaving = false;
             // Leases are void: every node must arm again before automatic instances are placed on it.
             node.lease.phase = EpochPhase::Unarmed;
@@ -133,6 +114,7 @@ impl State {
         self.advance_generations(at);
         let raft = self.assign_raft_id(first);
         self.consistency_check = None;
+
         let cluster = self.cluster.as_mut().expect("the cluster was checked above");
         cluster.epoch = cluster.epoch.next(tag);
         cluster.epoch_origin = Some((how, at));
@@ -140,12 +122,34 @@ impl State {
         cluster.failover_state = FailoverState::Enabled;
         cluster.shutdown = None;
         let epoch = cluster.epoch;
+
+        // Lost entries may have changed any copy, migration or floating address, so their records cannot be trusted.
         self.invalidate_all_copies();
         self.forget_all_migrations();
         self.forget_floating();
+
         self.record_cluster_event(ClusterEvent::EpochStarted { how, epoch });
         self.commit_without_entry(at);
         Ok((first, raft))
+    }
+
+    /// Admits a host as the first node of a new epoch. With `replaces`, a member of the same name is removed as dead.
+    fn admit_newcomer(&mut self, host: &NewNode, replaces: bool, at: Timestamp) -> Result<NodeId, BeginEpochError> {
+        if let Some((node, member)) = self.node_named(&host.name) {
+            if !replaces {
+                return Err(BeginEpochError::NameTaken { name: host.name.clone(), address: member.address.clone() });
+            }
+            // No copy counts as current, so all volumes of the member are abandoned.
+            self.invalidate_all_copies();
+            self.abandon_volumes(node);
+            self.release_dead_node(node, at);
+        }
+
+        match self.admit(host, at) {
+            Ok(Reply::Admitted { node, .. }) => Ok(node),
+            Ok(reply) => unreachable!("a new node is either admitted or refused: {reply:?}"),
+            Err(refusal) => Err(BeginEpochError::Refused(refusal)),
+        }
     }
 
     /// Completes changes that no log entry has made. The caller stores all rows.
@@ -190,6 +194,7 @@ impl State {
         bound: impl FnOnce(Option<NodeRole>) -> Option<NodeRole>,
     ) -> Result<Reply, Refusal> {
         self.check_level(&host.name, host.understands)?;
+
         let cluster = self.cluster.as_ref().expect("this command is applied only after the bootstrap");
         let name = &host.name;
         let Some((node, _)) = self.node_named(name).filter(|(_, known)| known.key == host.key) else {
@@ -199,10 +204,12 @@ impl State {
         if previous_epoch == cluster.epoch {
             return Err(Refusal::RejoinSameEpoch { node: name.clone(), epoch: previous_epoch });
         }
-        let absence = cluster.absent.get(&node).copied();
-        let Some(absence) = absence.or(self.may_rejoin_after_death(node).then_some(Absence::Away)) else {
-            return Err(Refusal::AlreadyRejoined { node: name.clone() });
+        let absence = match cluster.absent.get(&node) {
+            Some(absence) => *absence,
+            None if self.may_rejoin_after_death(node) => Absence::Away,
+            None => return Err(Refusal::AlreadyRejoined { node: name.clone() }),
         };
+
         let member = self.node_mut(node)?;
         member.address.clone_from(&host.address);
         member.token_role = bound(member.token_role);
@@ -211,6 +218,7 @@ impl State {
         member.role = role;
         member.raft = None;
         let raft = self.needs_server(role).then(|| self.assign_raft_id(node));
+
         self.set_absence(node, Some(Absence::Rejoined));
         if absence == Absence::Away {
             self.record_node_event(node, NodeEvent::Rejoined);

@@ -225,12 +225,14 @@ impl State {
         } else if self.absent().contains_key(&node) {
             return Err(Refusal::ConfirmAbsentAsDead { node: member.name.clone() });
         }
+
         let lease = &mut self.nodes.get_mut(&node).expect("the node was looked up above").lease;
         if lease.phase != EpochPhase::ConfirmedDead {
             lease.phase = EpochPhase::ConfirmedDead;
             self.dirty.leases.insert(node);
             self.record_node_event(node, NodeEvent::ConfirmedDead);
         }
+
         if volumes == LocalVolumes::Abandon {
             self.abandon_volumes(node);
         }
@@ -308,15 +310,18 @@ impl State {
     /// Releases the placement of an instance that is known to have stopped, and records the event `what`.
     pub(in crate::state) fn release_placement(&mut self, id: &InstanceId, what: InstanceEvent) {
         self.forget_migrations(id);
+
         let is_recorded = self.tracks_volumes() && self.is_desired(id);
         let is_in_transit = is_recorded && self.level() >= Some(crate::state::TRANSIT_SINCE);
         let earlier_restarts = self.instances.get(id).and_then(|instance| self.restarts_after_release(instance));
+
         let instance = self.instances.get_mut(id).expect("a placed instance exists");
         if let Some(placement) = instance.placement.take() {
             instance.update_extras(|extras| {
                 extras.earlier_restarts = earlier_restarts;
                 extras.transit.from = is_in_transit.then_some(placement.node);
             });
+
             // An instance that a user moves should run again on the target.
             let stays_finished = is_recorded && instance.target_node().is_none() && placement.is_finished();
             if let InstancePhase::Ended(exit) = placement.phase
@@ -327,6 +332,7 @@ impl State {
             }
             self.record_instance_event(id, placement.node, what);
         }
+
         if self.needs_admission(id) && self.is_desired(id) {
             self.update_scheduling(id, |record| record.admission = Admission::Displaced);
         }

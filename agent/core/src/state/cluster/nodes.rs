@@ -13,6 +13,7 @@ const MAX_NODES: usize = 10_000;
 impl State {
     pub(in crate::state) fn admit(&mut self, new: &NewNode, at: Timestamp) -> Result<Reply, Refusal> {
         self.check_level(&new.name, new.understands)?;
+
         if let Some((node, known)) = self.node_named(&new.name) {
             if known.key == new.key {
                 let reply = Reply::Admitted { node, raft: known.raft };
@@ -23,13 +24,16 @@ impl State {
             }
             return Err(Refusal::NodeNameTaken { node: new.name.clone(), address: known.address.clone() });
         }
+
         if self.nodes.len() >= MAX_NODES {
             return Err(Refusal::TooManyNodes { max: MAX_NODES });
         }
+
         let raft = self.needs_server(new.role).then(|| self.allocate_raft_id());
         self.counters.node.0 += 1;
         self.dirty.counters = true;
         let node = self.counters.node;
+
         self.nodes.insert(
             node,
             Node {
@@ -60,6 +64,7 @@ impl State {
         self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });
         self.dirty.nodes.insert(node);
         self.dirty.node_liveness.insert(node);
+
         self.record_node_event(node, NodeEvent::Joined);
         Ok(Reply::Admitted { node, raft })
     }
@@ -75,6 +80,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let member = self.member(node)?;
         self.check_level(&member.name, supported_level)?;
+
         let member = self.nodes.get_mut(&node).expect("the node was looked up above");
         let role = member.token_role.unwrap_or(role);
         self.dirty.endpoints |= member.address != *address
@@ -85,13 +91,15 @@ impl State {
                     || known.firewalls != info.firewalls
                     || known.unplugged_lans().ne(info.unplugged_lans())
             });
+
         if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);
             member.supported_level = supported_level;
             member.role = role;
             self.dirty.nodes.insert(node);
         }
-        // An agent registers before it has examined its store again.
+
+        // An agent registers before it has examined its store again, so its previous inventory of runners is kept.
         let runners = info.runners.clone().or_else(|| member.info.as_ref()?.runners.clone());
         let info = NodeInfo { runners, ..info.clone() };
         if member.info.as_ref() != Some(&info) {
@@ -100,6 +108,7 @@ impl State {
             self.record_storage_of_node(node);
             self.compare_runners_on(node);
         }
+
         self.assign_slot(node);
         self.confirm_releases(node);
         self.set_node_alive(node, true, at)

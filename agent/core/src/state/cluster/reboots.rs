@@ -105,29 +105,38 @@ impl State {
     /// is cancelled.
     pub(in crate::state) fn halt_reboots(&mut self, reason: Option<&str>) -> Result<Reply, Refusal> {
         let Some(reboots) = self.rolling_reboot.clone() else { return Err(Refusal::NoRollingReboot) };
+
         if let Some(reason) = reason {
-            if let Some(node) = reboots.current.filter(|_| self.level() >= Some(RESUME_SINCE)) {
-                self.set_reboot_requested(node, false);
+            if self.level() >= Some(RESUME_SINCE)
+                && let Some(current) = reboots.current
+            {
+                self.set_reboot_requested(current, false);
             }
             let halted = Some(reason.chars().take(MAX_REASON_CHARS).collect());
             self.set_rolling_reboot(Some(RollingReboot { halted, ..reboots }));
             return Ok(Reply::Done);
         }
-        if let Some((current, member)) =
-            reboots.current.and_then(|current| Some((current, self.nodes.get_mut(&current)?)))
+
+        // The rolling reboot is cancelled, so the selected node returns to the availability that it had before.
+        if let Some(current) = reboots.current
+            && let Some(member) = self.nodes.get_mut(&current)
         {
             member.reboot_requested = false;
+            self.dirty.nodes.insert(current);
+
             let restored = match member.availability {
                 Availability::Rebooting => Some(Availability::Active),
                 Availability::Draining if reboots.was_cordoned => Some(Availability::Cordoned),
                 _ => None,
             };
-            let is_leaving = member.leaving;
-            self.dirty.nodes.insert(current);
-            if let Some(availability) = restored.filter(|_| !is_leaving || self.level() < Some(RESUME_SINCE)) {
+            // The availability of a leaving node cannot be set, and that refusal would fail the cancellation. Earlier
+            // levels do refuse it, and replay must do the same.
+            let is_skipped = member.leaving && self.level() >= Some(RESUME_SINCE);
+            if !is_skipped && let Some(availability) = restored {
                 self.set_availability(current, availability, LocalVolumes::Keep)?;
             }
         }
+
         self.set_rolling_reboot(None);
         Ok(Reply::Done)
     }

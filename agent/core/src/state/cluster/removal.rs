@@ -53,45 +53,12 @@ impl State {
         volumes: LocalVolumes,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let member = self.member(node)?;
-        let name = member.name.clone();
-        let leaving = self.nodes.iter().find(|(id, other)| other.leaving && **id != node).map(|(_, other)| other);
-        // Removing a dead node is immediate, and another removal may be blocked until the dead node is gone.
-        if let Some(other) = leaving.filter(|_| !dead) {
-            return Err(Refusal::RemovalInProgress { node: other.name.clone() });
+        self.check_removable(node, dead)?;
+
+        for id in self.volumes_abandoned_by_removal(node, volumes)? {
+            self.abandon_instance_volumes(&id);
         }
-        if self.nodes.iter().all(|(id, other)| *id == node || other.leaving) {
-            return Err(Refusal::LastNode { node: name });
-        }
-        let is_alive = self.is_alive(node);
-        if dead && is_alive {
-            return Err(Refusal::RemoveReachableAsDead { node: name });
-        }
-        if !dead && self.absent().contains_key(&node) {
-            return Err(Refusal::RemoveAbsent { node: name });
-        }
-        if !dead && !is_alive && !self.is_empty(node) {
-            return Err(Refusal::RemoveUnreachable { node: name, instances: InstanceList::new(self.placed_on(node)) });
-        }
-        let mut with_volumes: BTreeSet<_> =
-            self.instances_with_volumes_on(node).chain(self.retained_volumes_on(node).cloned()).collect();
-        if let Some(instance) = with_volumes.iter().find(|id| self.has_current_copy(id)) {
-            return Err(Refusal::Copy {
-                instance: instance.clone(),
-                why: CopyRefusal::NotPromoted(self.node_ref(node)),
-            });
-        }
-        if self.level() >= Some(UNDECLARED_VOLUMES_SINCE) {
-            let own = self.instances.iter().filter(|(_, instance)| instance.volumes_on() == Some(node));
-            with_volumes.extend(own.map(|(id, _)| id.clone()));
-        }
-        let lost: BTreeSet<_> = with_volumes.iter().chain(self.sole_copies_on(node)).collect();
-        if !lost.is_empty() && volumes == LocalVolumes::Keep {
-            return Err(Refusal::RemovalLosesVolumes { node: name, instances: InstanceList::new(lost) });
-        }
-        for id in &with_volumes {
-            self.abandon_instance_volumes(id);
-        }
+
         if dead {
             self.release_dead_node(node, at);
         } else {
@@ -105,12 +72,69 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Refuses a removal that the other members, or the reachability of `node`, do not allow.
+    fn check_removable(&self, node: NodeId, dead: bool) -> Result<(), Refusal> {
+        let name = self.member(node)?.name.clone();
+
+        // Nodes leave one at a time. A dead node is exempt, because its removal is immediate, and another removal may
+        // be blocked until it is gone.
+        if !dead && let Some((_, other)) = self.nodes.iter().find(|(id, other)| other.leaving && **id != node) {
+            return Err(Refusal::RemovalInProgress { node: other.name.clone() });
+        }
+        if self.nodes.iter().all(|(id, other)| *id == node || other.leaving) {
+            return Err(Refusal::LastNode { node: name });
+        }
+
+        let is_alive = self.is_alive(node);
+        if dead && is_alive {
+            return Err(Refusal::RemoveReachableAsDead { node: name });
+        }
+        if !dead && self.absent().contains_key(&node) {
+            return Err(Refusal::RemoveAbsent { node: name });
+        }
+        if !dead && !is_alive && !self.is_empty(node) {
+            return Err(Refusal::RemoveUnreachable { node: name, instances: InstanceList::new(self.placed_on(node)) });
+        }
+        Ok(())
+    }
+
+    /// Returns the instances whose volumes are abandoned with the member `node`. Refuses if one of them has a current
+    /// copy that must be promoted first, or if data would be lost that `volumes` says to keep.
+    fn volumes_abandoned_by_removal(
+        &self,
+        node: NodeId,
+        volumes: LocalVolumes,
+    ) -> Result<BTreeSet<InstanceId>, Refusal> {
+        let mut abandoned: BTreeSet<_> =
+            self.instances_with_volumes_on(node).chain(self.retained_volumes_on(node).cloned()).collect();
+        if let Some(instance) = abandoned.iter().find(|id| self.has_current_copy(id)) {
+            let why = CopyRefusal::NotPromoted(self.node_ref(node));
+            return Err(Refusal::Copy { instance: instance.clone(), why });
+        }
+
+        if self.level() >= Some(UNDECLARED_VOLUMES_SINCE) {
+            let on_node = self.instances.iter().filter(|(_, instance)| instance.volumes_on() == Some(node));
+            abandoned.extend(on_node.map(|(id, _)| id.clone()));
+        }
+
+        let lost: BTreeSet<_> = abandoned.iter().chain(self.sole_copies_on(node)).collect();
+        if !lost.is_empty() && volumes == LocalVolumes::Keep {
+            let name = self.nodes[&node].name.clone();
+            return Err(Refusal::RemovalLosesVolumes { node: name, instances: InstanceList::new(lost) });
+        }
+        Ok(abandoned)
+    }
+
     /// Returns the node that is being removed although an instance of `primary` would fail over to it.
     fn leaving_standby(&self, primary: NodeId) -> Option<NodeId> {
+        if self.level() < Some(GUARDED_REMOVAL_SINCE) {
+            return None;
+        }
+
         let protected =
             self.copies_on(primary).filter(|id| self.volumes_on(id) == Some(primary) && self.has_current_copy(id));
         let mut standbys = protected.filter_map(|id| Some(self.failover_standby(id)?.node));
-        standbys.find(|node| self.nodes[node].leaving).filter(|_| self.level() >= Some(GUARDED_REMOVAL_SINCE))
+        standbys.find(|node| self.nodes[node].leaving)
     }
 
     /// Returns a copy of the state without the removal that the loss of `primary` would cancel, if there is one.

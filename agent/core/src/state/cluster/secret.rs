@@ -48,32 +48,45 @@ impl State {
     /// Replaces the sealed keys with the same keys sealed under another secret, at an operator's request.
     pub(in crate::state) fn reseal(&mut self, keys: &[ResealedKey]) -> Result<Reply, Refusal> {
         let cluster = self.cluster.as_ref().expect("this command is applied only after the bootstrap");
-        let was: Vec<Hash> = cluster.sealed_keys().into_iter().map(Hash::of).collect();
-        if !was.iter().eq(keys.iter().map(|key| &key.was)) {
+        let stored_hashes = cluster.sealed_keys().into_iter().map(Hash::of);
+        if !stored_hashes.eq(keys.iter().map(|key| key.was)) {
             return Err(Refusal::CaKeyChanged);
         }
-        let next = keys.first().and_then(|key| SecretId::of_sealed(&key.sealed));
-        let Some(next) = next.filter(|next| keys.iter().all(|key| SecretId::of_sealed(&key.sealed) == Some(*next)))
-        else {
-            return Err(Refusal::InvalidSeal);
-        };
+
         let current = cluster.secret();
-        let lacks = |member: &Node| match member.secrets {
-            Some(secrets) => current.is_some_and(|current| secrets.contains(current)) && !secrets.contains(next),
-            // A node that registered without a secret joined with another credential and signs nothing.
-            None => member.info.is_none(),
-        };
-        let lacking: Vec<_> =
-            self.servers().filter(|(_, member)| lacks(member)).map(|(_, member)| member.name.clone()).collect();
+        let next = common_secret(keys).ok_or(Refusal::InvalidSeal)?;
+        let mut lacking = Vec::new();
+        for (_, member) in self.servers() {
+            if lacks_next_secret(member, current, next) {
+                lacking.push(member.name.clone());
+            }
+        }
         if !lacking.is_empty() {
             return Err(Refusal::NextSecretMissing { servers: lacking });
         }
+
         let cluster = self.cluster.as_mut().expect("the cluster was checked above");
         for (key, ResealedKey { sealed, .. }) in cluster.sealed_keys_mut().zip(keys) {
             key.clone_from(sealed);
         }
         self.dirty.cluster = true;
         Ok(Reply::Done)
+    }
+}
+
+/// Returns the secret that seals all of `keys`, if they have the same.
+fn common_secret(keys: &[ResealedKey]) -> Option<SecretId> {
+    let secret = SecretId::of_sealed(&keys.first()?.sealed)?;
+    keys.iter().all(|key| SecretId::of_sealed(&key.sealed) == Some(secret)).then_some(secret)
+}
+
+/// Returns whether a server may be signing with the `current` secret, and has not reported the `next` one.
+fn lacks_next_secret(server: &Node, current: Option<SecretId>, next: SecretId) -> bool {
+    match server.secrets {
+        Some(secrets) => current.is_some_and(|current| secrets.contains(current)) && !secrets.contains(next),
+        // A node that registered without a secret joined with another credential and signs nothing. The secrets of
+        // one that has not registered yet are unknown.
+        None => server.info.is_none(),
     }
 }
 

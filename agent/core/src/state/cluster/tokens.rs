@@ -49,27 +49,37 @@ impl State {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
             return Err(Refusal::InvalidTokenTtl);
         }
-        let is_unexpired = |token: &Token| at < token.expires;
-        if self.tokens.get(&id).is_some_and(is_unexpired) {
+        if self.tokens.get(&id).is_some_and(|token| at < token.expires) {
             return Err(Refusal::TokenExists { token: id });
         }
-        let expired_id = |(id, token): (&TokenId, &Token)| (!is_unexpired(token)).then_some(*id);
-        let mut pruned: Vec<TokenId> = self.tokens.iter().filter_map(expired_id).collect();
+
+        self.prune_tokens(at)?;
+
+        let expires = Timestamp(at.0.saturating_add(ttl_ms));
+        self.tokens.insert(id, Token { secret, created_at: at, expires, used: TokenUse::Unused, role });
+        self.dirty.tokens.insert(id);
+        Ok(Reply::Token { expires })
+    }
+
+    /// Makes room for a new token. Deletes the expired tokens and, if that is not enough, the used or revoked token
+    /// that expires first. A refusal deletes nothing.
+    fn prune_tokens(&mut self, at: Timestamp) -> Result<(), Refusal> {
+        let expired = self.tokens.iter().filter(|(_, token)| token.expires <= at);
+        let mut pruned: Vec<TokenId> = expired.map(|(id, _)| *id).collect();
+
         if self.tokens.len() - pruned.len() >= MAX_TOKENS {
-            let spent = self.tokens.iter().filter(|(_, token)| is_unexpired(token) && token.used != TokenUse::Unused);
+            let spent = self.tokens.iter().filter(|(_, token)| at < token.expires && token.used != TokenUse::Unused);
             let Some((first, _)) = spent.min_by_key(|(_, token)| token.expires) else {
                 return Err(Refusal::TooManyTokens { max: MAX_TOKENS });
             };
             pruned.push(*first);
         }
+
         for id in pruned {
             self.tokens.remove(&id);
             self.dirty.tokens.insert(id);
         }
-        let expires = Timestamp(at.0.saturating_add(ttl_ms));
-        self.tokens.insert(id, Token { secret, created_at: at, expires, used: TokenUse::Unused, role });
-        self.dirty.tokens.insert(id);
-        Ok(Reply::Token { expires })
+        Ok(())
     }
 
     pub(in crate::state) fn revoke_token(&mut self, id: TokenId, at: Timestamp) -> Result<Reply, Refusal> {
@@ -95,32 +105,26 @@ impl State {
         let token = self.find_token(id, &secret, expires, at)?;
         let role = token.role;
         let host = &NewNode { role: role.unwrap_or(host.role), ..host.clone() };
-        let enter = |state: &mut Self| {
-            state.check_undeclared(&host.name)?;
-            let reply = match previous_epoch {
-                Some(previous_epoch) => state.rejoin(host, previous_epoch, |_| role)?,
-                None => state.admit(host, at)?,
-            };
-            if let Reply::Admitted { node, .. } = reply {
-                state.node_mut(node)?.token_role = role;
-            }
-            Ok(reply)
-        };
-        match token.used {
+
+        let is_first_use = match token.used {
             // The same host retries, for example because the response was lost.
-            TokenUse::By(node) if self.nodes.get(&node).is_some_and(|member| is_same_host(member, host)) => {
-                return enter(self);
-            }
-            TokenUse::By(node) => {
-                return Err(Refusal::TokenUsed { token: id, node: self.node_ref(node) });
-            }
+            TokenUse::By(node) if self.nodes.get(&node).is_some_and(|member| is_same_host(member, host)) => false,
+            TokenUse::By(node) => return Err(Refusal::TokenUsed { token: id, node: self.node_ref(node) }),
             TokenUse::Revoked => return Err(Refusal::TokenRevoked { token: id }),
             TokenUse::Unused if token.expires <= at => return Err(Refusal::TokenExpired { token: id }),
-            TokenUse::Unused => {}
-        }
-        let reply = enter(self)?;
+            TokenUse::Unused => true,
+        };
+        self.check_undeclared(&host.name)?;
+
+        let reply = match previous_epoch {
+            Some(previous_epoch) => self.rejoin(host, previous_epoch, |_| role)?,
+            None => self.admit(host, at)?,
+        };
         if let Reply::Admitted { node, .. } = reply {
-            self.use_token(id, TokenUse::By(node));
+            self.node_mut(node)?.token_role = role;
+            if is_first_use {
+                self.use_token(id, TokenUse::By(node));
+            }
         }
         Ok(reply)
     }

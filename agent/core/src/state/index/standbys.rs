@@ -25,16 +25,20 @@ pub(super) struct Standbys {
 impl Standbys {
     pub fn set(&mut self, id: &InstanceId, instance: Option<&Instance>, spec: Option<&VmSpec>, must_evacuate: bool) {
         let standby = instance.and_then(Instance::standby);
+        let previous = instance.and_then(Instance::previous_standby);
+        self.reserved.set(id, standby.map(|standby| (standby.node, standby.reserved)));
+        self.previous.set(id, previous.map(|previous| (previous.node, previous.reserved)));
+
         let primary = instance.and_then(Instance::volumes_on);
         let is_copying = standby.is_some() || instance.and_then(Instance::incoming_copy).is_some();
-        self.reserved.set(id, standby.map(|standby| (standby.node, standby.reserved)));
-        let previous = instance.and_then(Instance::previous_standby);
-        self.previous.set(id, previous.map(|previous| (previous.node, previous.reserved)));
-        self.primaries.set(id, primary.filter(|_| is_copying).map(|node| (node, Resources::default())));
-        let is_unsettled = spec.filter(|_| primary.is_some()).is_some_and(|spec| match standby {
-            None => spec.volumes.is_replicated() || must_evacuate,
-            Some(standby) => !is_steady(standby, spec),
-        });
+        let copying_primary = if is_copying { primary } else { None };
+        self.primaries.set(id, copying_primary.map(|node| (node, Resources::default())));
+
+        let is_unsettled = primary.is_some()
+            && spec.is_some_and(|spec| match standby {
+                None => spec.volumes.is_replicated() || must_evacuate,
+                Some(standby) => !is_steady(standby, spec),
+            });
         set(&mut self.unsettled, id, is_unsettled);
     }
 

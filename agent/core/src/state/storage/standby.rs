@@ -141,13 +141,17 @@ impl State {
 
     /// Returns the primary of an instance whose volumes can be copied.
     fn primary_of(&self, id: &InstanceId) -> Result<NodeId, Refusal> {
-        let instance = self.instances.get(id).filter(|_| self.volumes_on(id).is_some());
-        let instance = instance.filter(|instance| instance.volumes().exist);
-        match instance.and_then(|instance| Some((instance.volumes_on()?, instance.incoming_copy()))) {
-            Some((primary, None)) => Ok(primary),
-            Some((_, Some(_))) => Err(refuse(id, CopyRefusal::Installing)),
-            None => Err(refuse(id, CopyRefusal::NoVolumes)),
+        if self.volumes_on(id).is_some()
+            && let Some(instance) = self.instances.get(id)
+            && let Some(primary) = instance.volumes_on()
+            && instance.volumes().exist
+        {
+            if instance.incoming_copy().is_some() {
+                return Err(refuse(id, CopyRefusal::Installing));
+            }
+            return Ok(primary);
         }
+        Err(refuse(id, CopyRefusal::NoVolumes))
     }
 
     pub(super) fn set_standby(&mut self, id: &InstanceId, standby: Option<Standby>) {
@@ -167,39 +171,32 @@ impl State {
         let primary = self.primary_of(id)?;
         let (mode, request) = self.standby_terms(id).expect("an instance with volumes is declared");
         let stale = || refuse(id, CopyRefusal::Stale);
-        let is_placed = self.instances[id].placement.is_some();
+
         match (decision, self.standby(id).copied()) {
             (StandbyDecision::Assign(_) | StandbyDecision::Release, _) if self.migrates_to_standby(id) => {
                 return Err(stale());
             }
-            (StandbyDecision::Assign(node), known) => {
-                // The copy may have become the only one since the decision.
-                let is_needed =
-                    |known: Standby| known.node == node || known.handover.is_some() || !self.is_alive(primary);
-                if node == primary || known.is_some_and(is_needed) {
+            (StandbyDecision::Assign(node), current) => {
+                // If the primary has become unreachable since the decision, the current standby has the only copy.
+                let must_keep_current = current.is_some_and(|current| {
+                    current.node == node || current.handover.is_some() || !self.is_alive(primary)
+                });
+                if node == primary || must_keep_current {
                     return Err(stale());
                 }
                 self.assign_standby(id, node, (mode == CopyMode::Move).then_some(Handover::Drain), next)?;
             }
             (_, None) => return Err(stale()),
-            (StandbyDecision::Update, Some(mut standby)) => {
-                if self.has_room(standby.node, request.saturating_sub(standby.reserved)) {
-                    standby.reserved = request;
-                }
-                let mode = self.attainable_mode(id, &standby, mode);
-                if std::mem::replace(&mut standby.mode, mode) != mode && mode == CopyMode::SyncedReplica {
-                    self.invalidate_copy(id, standby, next);
-                } else {
-                    self.set_standby(id, Some(standby));
-                }
-            }
+            (StandbyDecision::Update, Some(standby)) => self.update_standby(id, standby, mode, request, next),
             (StandbyDecision::Release, Some(standby)) => self.release_standby(id, standby, mode, next),
             (StandbyDecision::Promote(attempt), Some(standby)) => {
                 self.check_none_absent()?;
-                if is_placed || (standby.attempt, standby.copy) != (attempt, CopyState::Sealed) {
+                let is_sealed = standby.attempt == attempt && standby.copy == CopyState::Sealed;
+                if self.instances[id].placement.is_some() || !is_sealed {
                     return Err(stale());
                 }
                 self.check_capacity(standby.node, Resources::default())?;
+
                 let instance = self.instances.get_mut(id).expect("the instance has a standby");
                 instance.generation = Generation(instance.generation.0 + 1);
                 let since = instance.generation;
@@ -207,6 +204,30 @@ impl State {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Adapts a standby to the `declared` mode and to the reservation `request`, as far as that is possible now.
+    fn update_standby(
+        &mut self,
+        id: &InstanceId,
+        mut standby: Standby,
+        declared: CopyMode,
+        request: Resources,
+        next: Attempt,
+    ) {
+        if self.has_room(standby.node, request.saturating_sub(standby.reserved)) {
+            standby.reserved = request;
+        }
+
+        let was_synced = standby.mode == CopyMode::SyncedReplica;
+        standby.mode = self.attainable_mode(id, &standby, declared);
+
+        // Only a new attempt syncs every write, so a change to that mode ends the current attempt.
+        if standby.mode == CopyMode::SyncedReplica && !was_synced {
+            self.invalidate_copy(id, standby, next);
+        } else {
+            self.set_standby(id, Some(standby));
+        }
     }
 
     fn assign_standby(
@@ -311,6 +332,7 @@ impl State {
         let Some(instance) = self.instances.get(id) else { return Reply::Done };
         let is_primary = instance.volumes_on() == Some(node);
         let is_placed = instance.placement.is_some();
+
         if *report == CopyReport::Installed && is_primary && instance.incoming_copy() == Some(attempt) {
             self.confirm_installation(id);
             return Reply::Done;
@@ -319,32 +341,25 @@ impl State {
             self.report_previous(node, id, *previous, report, stamp.attempt);
             return Reply::Done;
         }
+
         let standby = instance.standby().filter(|standby| standby.attempt == attempt);
         let Some(standby) = standby.copied() else { return Reply::Done };
         let is_standby = standby.node == node;
         let is_behind = standby.copy.is_behind();
         let may_fail = (is_behind && standby.may_fail(is_placed)) || self.awaits_seal(instance, &standby);
+
         match report {
-            CopyReport::InSync if is_primary && is_behind => {
-                self.record_copy_event(id, standby.node, CopyEvent::InSync);
-                self.set_standby(
-                    id,
-                    Some(Standby { copy: CopyState::InSync, complete_at: None, faulty_since: None, ..standby }),
-                );
-                self.drop_previous(id);
-                self.restart_reboot_timeout(node, stamp.at);
-                self.release_superseded(id);
-            }
+            CopyReport::InSync if is_primary && is_behind => self.confirm_in_sync(id, node, standby, stamp.at),
             CopyReport::Precopied if is_primary && is_behind => {
                 self.set_standby(id, Some(Standby { copy: CopyState::Precopied, ..standby }));
             }
             CopyReport::Faulty(is_faulty) if is_primary && is_behind => {
-                let faulty_since = is_faulty.then(|| standby.faulty_since.unwrap_or(stamp.at));
+                let faulty_since = if *is_faulty { standby.faulty_since.or(Some(stamp.at)) } else { None };
                 self.set_standby(id, Some(Standby { faulty_since, ..standby }));
             }
             CopyReport::Invalidate if is_primary || is_standby => self.invalidate_copy(id, standby, stamp.attempt),
             CopyReport::Reopen if is_primary && is_placed && standby.copy.is_current() => {
-                // The hypervisor of a migration may have the sealed copy.
+                // The hypervisor of a migration may have the sealed copy, so that copy cannot be continued.
                 if self.migration(id).is_some() {
                     self.invalidate_copy(id, standby, stamp.attempt);
                 } else {
@@ -355,8 +370,7 @@ impl State {
                 let why: String = why.chars().take(MAX_MESSAGE_CHARS).collect();
                 self.abort_migration(id, Failure::Error(why.clone()), stamp.at);
                 self.record_copy_event(id, standby.node, CopyEvent::MoveFailed(why));
-                let mode = standby.mode;
-                self.release_standby(id, standby, mode, stamp.attempt);
+                self.release_standby(id, standby, standby.mode, stamp.attempt);
             }
             CopyReport::Sealed if is_standby && !is_behind => {
                 self.set_standby(id, Some(Standby { copy: CopyState::Sealed, ..standby }));
@@ -367,6 +381,17 @@ impl State {
             _ => {}
         }
         Reply::Done
+    }
+
+    /// Records that the copy of `standby` equals the volumes on `primary`, and releases the copies that it replaces.
+    fn confirm_in_sync(&mut self, id: &InstanceId, primary: NodeId, standby: Standby, at: Timestamp) {
+        self.record_copy_event(id, standby.node, CopyEvent::InSync);
+        let standby = Standby { copy: CopyState::InSync, complete_at: None, faulty_since: None, ..standby };
+        self.set_standby(id, Some(standby));
+
+        self.drop_previous(id);
+        self.restart_reboot_timeout(primary, at);
+        self.release_superseded(id);
     }
 
     fn confirm_installation(&mut self, id: &InstanceId) {
@@ -387,12 +412,10 @@ impl State {
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let primary = self.primary_of(id)?;
-        let handover = Some(handover);
-        let standby = self.standby(id).copied();
-        match standby {
+
+        match self.standby(id).copied() {
             Some(standby) if to == primary && standby.handover.is_some() => {
-                let mode = standby.mode;
-                self.release_standby(id, standby, mode, stamp.attempt);
+                self.release_standby(id, standby, standby.mode, stamp.attempt);
             }
             _ if to == primary => {
                 return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
@@ -406,10 +429,11 @@ impl State {
             Some(standby) if standby.node == to => {
                 self.check_schedulable(to)?;
                 self.check_capacity(to, Resources::default())?;
-                self.set_standby(id, Some(Standby { handover, ..standby }));
+                self.set_standby(id, Some(Standby { handover: Some(handover), ..standby }));
             }
-            _ => self.assign_standby(id, to, handover, stamp.attempt)?,
+            _ => self.assign_standby(id, to, Some(handover), stamp.attempt)?,
         }
+
         self.abort_migration(id, Failure::Cancelled, stamp.at);
         Ok(Reply::Done)
     }
@@ -478,6 +502,7 @@ impl State {
         let standby = instance.standby().copied().expect("the caller has found the standby");
         let previous = instance.volumes_on().expect("a standby has a primary");
         let volumes = instance.volumes();
+
         let continues = (succession == Succession::InSync).then_some(standby.attempt);
         let next = (standby.mode != CopyMode::Move).then(|| Standby {
             node: previous,
@@ -490,6 +515,7 @@ impl State {
             faulty_since: None,
             mode: standby.mode,
         });
+
         instance.update_extras(|extras| {
             extras.volumes_on = Some(standby.node);
             extras.history.volumes = Volumes { since, exist: true };
@@ -497,11 +523,13 @@ impl State {
             extras.incoming_copy = Some(standby.attempt);
         });
         self.dirty.instances.insert(id.clone());
+
         let directory = self.directory_entry(previous, id, volumes.since);
-        // The record may still be that of earlier volumes.
+        // An existing record may still be that of earlier volumes, so its generation is set too.
         directory.since = volumes.since;
         directory.abandoned = standby.handover == Some(Handover::OlderCopy);
         directory.fate = if directory.abandoned { Fate::Kept } else { Fate::Superseded };
+
         let from = self.nodes[&previous].name.clone();
         self.record_copy_event(id, standby.node, CopyEvent::Promoted(from));
     }

@@ -25,7 +25,7 @@ use blixard_model::types::{Generation, InstanceId, Level, NodeId};
 use blixard_model::unit::Volumes;
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Instance, Placement, State};
+use crate::state::{Placement, State};
 
 /// The feature level from which volumes are tracked.
 pub const SINCE: Level = Level(2);
@@ -109,12 +109,16 @@ impl State {
     }
 
     fn volume_location(&self, id: &InstanceId) -> Option<VolumeLocation> {
-        let instance = self.instances.get(id);
-        let own = instance
-            .and_then(|instance| Some(VolumeLocation { node: instance.volumes_on()?, volumes: instance.volumes() }));
-        // An instance that is running without volumes gets new ones on its current node.
-        let is_placed = instance.is_some_and(|instance| instance.placement.is_some());
-        own.or_else(|| self.retained_volumes(id).filter(|_| !is_placed))
+        if let Some(instance) = self.instances.get(id) {
+            if let Some(node) = instance.volumes_on() {
+                return Some(VolumeLocation { node, volumes: instance.volumes() });
+            }
+            // An instance that is running without volumes gets new ones on its current node, not its retained ones.
+            if instance.placement.is_some() {
+                return None;
+            }
+        }
+        self.retained_volumes(id)
     }
 
     /// Returns the location of an instance's volumes under `placement`, which replaces `before`, and updates the
@@ -168,9 +172,11 @@ impl State {
     /// Abandons an instance's volumes. Their node then sets them aside.
     pub(in crate::state) fn abandon_instance_volumes(&mut self, id: &InstanceId) {
         let location = self.volume_location(id);
+        let instance = self.instances.get(id);
+        let was_copied =
+            instance.is_some_and(|instance| instance.standby().is_some() || instance.incoming_copy().is_some());
+
         self.clear_retained_volumes(id);
-        let is_copied = |instance: &Instance| instance.standby().is_some() || instance.incoming_copy().is_some();
-        let was_copied = self.instances.get(id).is_some_and(is_copied);
         self.update_instance(id, |extras| {
             extras.volumes_on = None;
             extras.history.volumes = Volumes::default();
@@ -181,15 +187,17 @@ impl State {
         if !self.tracks_volumes() {
             return;
         }
+
         if let Some(VolumeLocation { node, volumes }) = location {
             let directory = self.directory_entry(node, id, volumes.since);
             if directory.fate != Fate::Kept {
-                // The node has yet to report the copy that replaced these volumes.
+                // The record is still that of the replaced volumes, because the node has yet to report their successor.
                 directory.since = volumes.since;
                 directory.fate = Fate::Kept;
             }
             directory.abandoned = true;
         }
+
         if was_copied {
             self.abandon_superseded(id);
             self.drop_if_removed(id);
@@ -236,33 +244,34 @@ impl State {
         if reported.len() > MAX_DIRECTORIES {
             return Err(Refusal::TooManyVolumeDirectories { max: MAX_DIRECTORIES });
         }
+
         let before = self.directories.remove(&node).unwrap_or_default();
         let known: BTreeMap<_, _> = before.iter().map(|directory| (&directory.name, directory)).collect();
-        let with_marks = |found: &VolumeDirectory| {
-            let before = known.get(&found.name).filter(|before| before.since == found.since);
-            let (abandoned, fate) = before.map(|before| (before.abandoned, before.fate)).unwrap_or_default();
-            VolumeDirectory { abandoned, fate, ..found.clone() }
-        };
-        let now: Vec<_> = reported.iter().map(with_marks).collect();
-        // An unchanged directory has already been matched to its instance, or abandoned.
-        let is_changed = |found: &&VolumeDirectory| {
-            !found.abandoned && found.fate == Fate::Kept && known.get(&found.name) != Some(found)
-        };
-        for directory in now.iter().filter(is_changed) {
-            if let Ok(id) = directory.name.parse() {
+        let now: Vec<_> = reported.iter().map(|found| with_decisions(found, known.get(&found.name).copied())).collect();
+
+        for directory in &now {
+            // An unchanged directory has already been matched to its instance, or abandoned, so it is skipped.
+            if !directory.abandoned
+                && directory.fate == Fate::Kept
+                && known.get(&directory.name) != Some(&directory)
+                && let Ok(id) = directory.name.parse()
+            {
                 self.record_reported_volumes(&id, node, directory);
             }
         }
-        let names: BTreeSet<_> = now.iter().map(|directory| &directory.name).collect();
-        let kept = known.into_iter().filter(|(_, directory)| directory.fate == Fate::Kept).map(|(name, _)| name);
-        for gone in kept.filter(|name| !names.contains(name)) {
-            // A user has deleted the directory.
-            if let Ok(id) = gone.parse()
+
+        // A user has deleted the kept directories that are missing now, so their volumes are no longer retained.
+        let reported_names: BTreeSet<_> = now.iter().map(|directory| &directory.name).collect();
+        for (name, directory) in known {
+            if directory.fate == Fate::Kept
+                && !reported_names.contains(name)
+                && let Ok(id) = name.parse()
                 && self.retained_volumes(&id).is_some_and(|location| location.node == node)
             {
                 self.clear_retained_volumes(&id);
             }
         }
+
         if now != before {
             self.dirty.directories.insert(node);
         }
@@ -311,6 +320,17 @@ impl State {
         if self.directories.remove(&node).is_some() {
             self.dirty.directories.insert(node);
         }
+    }
+}
+
+/// Returns a reported directory with what the cluster has decided about it. The decisions in the `known` record of the
+/// same name apply only if that is of the same generation.
+fn with_decisions(reported: &VolumeDirectory, known: Option<&VolumeDirectory>) -> VolumeDirectory {
+    match known {
+        Some(known) if known.since == reported.since => {
+            VolumeDirectory { abandoned: known.abandoned, fate: known.fate, ..reported.clone() }
+        }
+        _ => VolumeDirectory { abandoned: false, fate: Fate::Kept, ..reported.clone() },
     }
 }
 

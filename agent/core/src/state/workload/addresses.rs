@@ -85,34 +85,50 @@ impl State {
         if spec.addresses.is_empty() {
             return Ok(Vec::new());
         }
+
         let instance = self.instances.get(id);
-        let known = instance.map_or(&[][..], Instance::addresses);
-        let placement = instance.and_then(|instance| instance.placement.as_ref());
-        let is_renumbered = placement.is_some_and(|placed| !placed.has_runner_of(spec))
-            && known.iter().any(|assigned| self.is_outside_subnet(assigned));
-        let stays = placement.is_some() && !is_renumbered;
-        if stays && known.iter().map(|assigned| &assigned.network).eq(&spec.addresses) {
-            return Ok(known.to_vec());
+        let mut known = instance.map(Instance::addresses).unwrap_or_default().to_vec();
+        if instance.is_some_and(|instance| self.keeps_addresses(instance, spec)) {
+            return Ok(known);
         }
+
         let mut taken = self.ips_of_others(id);
         taken.extend(self.taken_service_addresses());
         let reserved = self.skips_reserved_addresses().then(|| self.reserved_addresses());
-        let mut known = known.to_vec();
+
         let mut assigned = Vec::new();
         for network in &spec.addresses {
-            let before = known.iter().position(|assigned| assigned.network == *network).map(|at| known.remove(at).ips);
+            let previous = match known.iter().position(|assigned| assigned.network == *network) {
+                Some(position) => known.remove(position).ips,
+                None => Vec::new(),
+            };
+
             let mut ips = Vec::new();
             for range in self.ranges(network) {
-                let is_reserved = |ip: &IpAddr| reserved.as_ref().is_some_and(|all| all.reason(network, ip).is_some());
-                let free = |ip: &IpAddr| range.contains(ip) && !taken.contains(ip) && !is_reserved(ip);
-                let same = before.iter().flatten().copied().find(free);
-                let ip = same.or_else(|| range.addresses().find(free)).ok_or(network.as_str())?;
+                // The previous addresses come first, so that the instance keeps one that is still available.
+                let mut candidates = previous.iter().copied().chain(range.addresses());
+                let available = candidates.find(|ip| {
+                    range.contains(ip)
+                        && !taken.contains(ip)
+                        && reserved.as_ref().is_none_or(|reserved| reserved.reason(network, ip).is_none())
+                });
+                let ip = available.ok_or(network.as_str())?;
                 taken.insert(ip);
                 ips.push(ip);
             }
             assigned.push(AssignedAddresses { network: network.clone(), ips });
         }
         Ok(assigned)
+    }
+
+    /// Returns whether an instance is placed and keeps all of its addresses when it is updated to `spec`.
+    fn keeps_addresses(&self, instance: &Instance, spec: &VmSpec) -> bool {
+        let Some(placement) = &instance.placement else { return false };
+        let known = instance.addresses();
+
+        let is_renumbered =
+            !placement.has_runner_of(spec) && known.iter().any(|assigned| self.is_outside_subnet(assigned));
+        !is_renumbered && known.iter().map(|assigned| &assigned.network).eq(&spec.addresses)
     }
 
     /// Returns whether these are addresses of a private network whose subnet has changed since.
@@ -148,23 +164,32 @@ impl State {
 
     fn unit_addresses(&self, assigned: &[AssignedAddresses], service: Option<Ipv4Addr>) -> Option<Box<UnitAddresses>> {
         let guarded: Vec<_> = self.networks().values().flatten().copied().collect();
-        let text = |assigned: &AssignedAddresses| {
-            let of_family =
-                |ip: &IpAddr| self.ranges(&assigned.network).find(|range| range.first.is_ipv4() == ip.is_ipv4());
-            let with_prefix = |ip: &IpAddr| Some(format!("{ip}/{}", of_family(ip)?.prefix));
-            let shared = service.filter(|ip| self.ranges(&assigned.network).any(|range| range.contains(&(*ip).into())));
-            assigned
-                .ips
-                .iter()
-                .filter_map(with_prefix)
-                .chain(shared.map(|ip| format!("{ip}/32")))
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
         let is_private =
             assigned.iter().any(|assigned| self.private_networks().contains_key(assigned.network.as_str()));
-        (is_private || !guarded.is_empty())
-            .then(|| Box::new(UnitAddresses { own: assigned.iter().map(text).collect(), guarded }))
+        if !is_private && guarded.is_empty() {
+            return None;
+        }
+
+        let own = assigned.iter().map(|assigned| self.interface_addresses(assigned, service)).collect();
+        Some(Box::new(UnitAddresses { own, guarded }))
+    }
+
+    /// Returns the addresses of one interface with their prefix lengths, separated by spaces. The `service` address
+    /// comes last, if it is in the interface's network.
+    fn interface_addresses(&self, assigned: &AssignedAddresses, service: Option<Ipv4Addr>) -> String {
+        let mut addresses = Vec::new();
+        for ip in &assigned.ips {
+            if let Some(range) = self.ranges(&assigned.network).find(|range| range.first.is_ipv4() == ip.is_ipv4()) {
+                addresses.push(format!("{ip}/{}", range.prefix));
+            }
+        }
+
+        if let Some(ip) = service
+            && self.ranges(&assigned.network).any(|range| range.contains(&IpAddr::V4(ip)))
+        {
+            addresses.push(format!("{ip}/32"));
+        }
+        addresses.join(" ")
     }
 }
 

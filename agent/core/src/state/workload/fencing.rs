@@ -83,13 +83,15 @@ impl State {
         if self.node_mut(node)?.last_suspension.replace(suspension.id) == Some(suspension.id) {
             return Ok(Reply::Done);
         }
+
         // Any other outcome ends the epoch, which counts the kills.
         let has_resumed = outcome == SuspensionOutcome::Resumed;
         let seconds = suspension.duration().as_millis().div_ceil(1000).try_into().unwrap_or(u32::MAX);
+
         for id in &suspension.instances.frozen {
             let placement = self.placement(id);
             if has_resumed && placement.is_some_and(|placement| placement.node != node) {
-                // This was the second hypervisor of a live migration.
+                // The instance is placed elsewhere, so this was only the second hypervisor of a live migration.
                 continue;
             }
             self.record_instance_event(id, node, InstanceEvent::Suspended { seconds, outcome });
@@ -100,6 +102,7 @@ impl State {
                 }
             });
         }
+
         for id in &suspension.instances.killed {
             self.record_instance_event(id, node, InstanceEvent::NotSuspended);
             if has_resumed {

@@ -129,29 +129,55 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let host = self.offering_host(from)?;
-        let by_hash = || StoredManifest { inline: Manifest::default(), content: Some(hash) };
-        let waiting = self.waiting_host(hash, from);
+
         let reply = if self.is_current_manifest(hash) {
             self.confirm_manifest(host, hash)
-        } else if let Some(node) = waiting.filter(|_| self.manifest_contents.is_verified(hash)) {
-            self.hold_manifest(node, by_hash(), at)
-        } else if let Some(conflict) = self.known_conflict.of(hash).filter(|_| waiting.is_none()) {
-            return Err(conflict.clone());
-        } else if let Some(manifest) = self.assemble_manifest(hash) {
-            validate(&manifest)?;
-            if let Some(node) = waiting {
-                self.hold_manifest(node, by_hash(), at)
-            } else {
-                let result = self.set_current_manifest(index, &manifest, Some(hash), from.clone(), at);
-                // A refused subnet or address depends on the hosts, whose changes do not clear this cache.
-                let conflict = result.clone().err().filter(|why| !matches!(why, Refusal::InvalidManifest { .. }));
-                self.known_conflict = KnownConflict(conflict.map(|conflict| (hash, conflict)));
-                result.inspect(|_| self.clear_pending_manifests(host))?
-            }
+        } else if let Some(node) = self.waiting_host(hash, from) {
+            self.hold_uploaded_manifest(node, hash, at)?
         } else {
-            self.request_manifest_content(hash, at)
+            self.apply_uploaded_manifest(index, hash, from, host, at)?
         };
+
         self.expire_manifest_uploads(at);
+        Ok(reply)
+    }
+
+    /// Makes the manifest `hash` the pending one of `node`, or requests its content if that is incomplete.
+    fn hold_uploaded_manifest(&mut self, node: NodeId, hash: Hash, at: Timestamp) -> Result<Reply, Refusal> {
+        if !self.manifest_contents.is_verified(hash) {
+            let Some(manifest) = self.assemble_manifest(hash) else {
+                return Ok(self.request_manifest_content(hash, at));
+            };
+            validate(&manifest)?;
+        }
+        Ok(self.hold_manifest(node, StoredManifest { inline: Manifest::default(), content: Some(hash) }, at))
+    }
+
+    /// Makes the manifest `hash` current, or requests its content if that is incomplete. `host` is the offering host.
+    fn apply_uploaded_manifest(
+        &mut self,
+        index: u64,
+        hash: Hash,
+        from: &ManifestOrigin,
+        host: Option<NodeId>,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
+        if let Some(conflict) = self.known_conflict.of(hash) {
+            return Err(conflict.clone());
+        }
+        let Some(manifest) = self.assemble_manifest(hash) else { return Ok(self.request_manifest_content(hash, at)) };
+        validate(&manifest)?;
+
+        let result = self.set_current_manifest(index, &manifest, Some(hash), from.clone(), at);
+        self.known_conflict = match &result {
+            // A refused subnet or address is not cached, because it depends on the hosts, whose changes do not clear
+            // this cache.
+            Ok(_) | Err(Refusal::InvalidManifest { .. }) => KnownConflict(None),
+            Err(conflict) => KnownConflict(Some((hash, conflict.clone()))),
+        };
+        let reply = result?;
+
+        self.clear_pending_manifests(host);
         Ok(reply)
     }
 
@@ -342,9 +368,11 @@ impl State {
         self.check_owners(manifest)?;
         self.check_subnets(manifest)?;
         self.set_service_addresses(self.service_addresses_for(manifest)?);
+
         let inline = if content.is_some() { manifest.without_vms() } else { manifest.clone() };
         let stored = StoredManifest { inline, content };
         let hash = stored.hash();
+
         let (before, after) = self.changed_vms(manifest);
         let settings = self.settings_diff(manifest).into_iter();
         let changes = settings.chain(differences(&before, &after)).take(MAX_DIFF_LINES);
@@ -353,22 +381,25 @@ impl State {
         } else {
             (Vec::new(), changes.collect())
         };
-        let who = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
-        // Insert the record first: its settings determine how the VMs are updated.
+
+        let origin = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
         let offering: Vec<_> = self.hosts_offering(hash).collect();
         let is_undeclared =
             self.level() >= Some(LONG_HISTORY_SINCE) && matches!(from, ManifestOrigin::User(_)) && offering.is_empty();
-        let manifest = Some(stored);
-        let record = ManifestRecord { hash, at, from, legacy_diff, manifest, differences, is_undeclared };
+
+        // Insert the record first: its settings determine how the VMs are updated.
+        let record = ManifestRecord { hash, at, from, legacy_diff, manifest: Some(stored), differences, is_undeclared };
         self.manifests.insert(index, record);
         self.dirty.manifests.insert(index);
+
         for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
             // A VM that a user stopped stays stopped.
             let running = self.vm_header(name).is_none_or(|vm| vm.running);
             let vm = after.get(name).map(|spec| Vm { owner: Owner::Manifest, running, spec: (*spec).clone() });
             self.set_vm(name, vm.as_ref(), at);
         }
-        self.record_cluster_event(ClusterEvent::ManifestApplied { manifest: hash, from: who });
+
+        self.record_cluster_event(ClusterEvent::ManifestApplied { manifest: hash, from: origin });
         self.trim_history();
         self.clear_pending_manifests(offering);
         self.update_manifest_references();

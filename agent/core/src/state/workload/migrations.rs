@@ -106,7 +106,7 @@ impl State {
         self.check_none_absent()?;
         let placement = self.running_placement(id).ok_or_else(|| refuse(id, MigrationRefusal::NotRunning))?;
         let request = self.migration_request(id);
-        let current = self.migration(id);
+
         if to == placement.node {
             if request.is_none() {
                 return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
@@ -114,17 +114,20 @@ impl State {
             self.fail_move(id, Failure::Cancelled, stamp);
             return Ok(Reply::Done);
         }
+
         match request {
             Some(request) if request.to == to => return Ok(Reply::Done),
-            None if current.is_none() => {}
+            None if self.migration(id).is_none() => {}
             _ => return Err(refuse(id, MigrationRefusal::InProgress)),
         }
+
         if placement.request.disk_mib > 0 {
             self.move_volumes(id, to, Handover::Move { force: false, bandwidth_mib }, stamp)?;
         } else {
             self.check_schedulable(to)?;
             self.check_capacity(to, placement.reserved)?;
         }
+
         self.update_migrations(id, |record| {
             record.request = Some(Request { to, bandwidth_mib });
             record.last = None;
@@ -154,30 +157,37 @@ impl State {
         stamp: Stamp,
     ) -> Result<(), Refusal> {
         self.check_none_absent()?;
+
         let stale = || refuse(id, MigrationRefusal::Stale);
-        let placement = self.running_placement(id).filter(|placement| placement.unit.generation == generation);
-        let (placement, spec) =
-            placement.zip(self.declaring_vm(id)).map(|(one, vm)| (one, vm.spec)).ok_or_else(stale)?;
+        let placement = self.running_placement(id).ok_or_else(stale)?;
+        let spec = self.declaring_vm(id).ok_or_else(stale)?.spec;
+        let from = placement.node;
         let has_other_request = self.migration_request(id).is_some_and(|request| request.to != to);
-        if placement.node == to || has_other_request || self.migration(id).is_some() {
+        if placement.unit.generation != generation || from == to || has_other_request || self.migration(id).is_some() {
             return Err(stale());
         }
-        let copy = self.standby(id).filter(|standby| (standby.node, standby.copy) == (to, CopyState::InSync));
+
+        // An instance with volumes can migrate only to a standby whose copy is in sync.
         let has_volumes = self.instances[id].volumes_on().is_some();
-        let copy = if has_volumes { Some(copy.ok_or_else(stale)?.attempt) } else { None };
+        let in_sync = self.standby(id).filter(|standby| standby.node == to && standby.copy == CopyState::InSync);
+        let copy = if has_volumes { Some(in_sync.ok_or_else(stale)?.attempt) } else { None };
+
         let reserved = placement.reserved.saturating_sub(self.standby_reservation(id, to));
         self.check_schedulable(to)?;
         self.check_capacity(to, reserved)?;
         self.check_anti_affinity(id, to)?;
-        let from = placement.node;
         let epoch = self.nodes[&to].lease.epoch;
         if placement.unit.failover == Failover::Automatic {
             self.check_armed(to, epoch)?;
         }
+
         let next_runner = self.next_runner_on(id, to).cloned();
-        // The target's fence never admits a generation again once it has been stopped there.
+
+        // The target's fence never admits a generation again once it has been stopped there, so every attempt needs a
+        // new generation.
         let instance = self.instances.get_mut(id).expect("the instance is placed");
         instance.generation = Generation(instance.generation.0 + 1);
+
         let migration = Migration {
             attempt: stamp.attempt,
             from,
@@ -212,14 +222,16 @@ impl State {
         };
         let is_source = node == migration.from;
         let is_target = node == migration.to;
-        let next_phase = |phase| Some(Migration { phase, phase_since: stamp.at, ..migration.clone() });
+
         match (migration.phase, report) {
-            (Phase::Checking, Report::Checked(runner)) if is_source => self.update_migrations(id, |record| {
-                record.current =
-                    next_phase(Phase::Preparing).map(|next| Migration { booted: Some(runner.clone()), ..next });
-            }),
+            (Phase::Checking, Report::Checked(runner)) if is_source => {
+                let booted = Some(runner.clone());
+                let next = Migration { phase: Phase::Preparing, phase_since: stamp.at, booted, ..migration };
+                self.update_migrations(id, |record| record.current = Some(next));
+            }
             (Phase::Preparing, Report::Ready) if is_target => {
-                self.update_migrations(id, |record| record.current = next_phase(Phase::Copying));
+                let next = Migration { phase: Phase::Copying, phase_since: stamp.at, ..migration };
+                self.update_migrations(id, |record| record.current = Some(next));
             }
             (Phase::Copying, Report::Received | Report::ReceivedMirrored) if is_target => {
                 let succession = if *report == Report::Received { Succession::Resync } else { Succession::InSync };
@@ -230,14 +242,18 @@ impl State {
             }
             (Phase::Activating, &Report::Activated { pause_ms }) if is_target => {
                 let total_ms = stamp.at.0.saturating_sub(migration.started_at.0);
-                let last = Some(Outcome::Completed { pause_ms, total_ms });
-                self.update_migrations(id, |record| (record.current, record.last) = (None, last));
+                self.update_migrations(id, |record| {
+                    record.current = None;
+                    record.last = Some(Outcome::Completed { pause_ms, total_ms });
+                });
                 self.record_migration_event(id, MigrationEvent::Completed { pause_ms, total_ms });
             }
             (Phase::Aborting, Report::Released) if is_source => {
                 self.update_migrations(id, |record| record.current = None);
-                // The target may have sealed the copy, or still be about to.
-                if let Some(standby) = self.standby(id).filter(|standby| Some(standby.attempt) == migration.copy) {
+                // The target may have sealed the copy, or still be about to, so this attempt cannot continue.
+                if let Some(standby) = self.standby(id)
+                    && migration.copy == Some(standby.attempt)
+                {
                     self.invalidate_copy(id, *standby, stamp.attempt);
                 }
             }
@@ -249,8 +265,10 @@ impl State {
         Reply::Done
     }
 
+    /// Moves the placement, and any volumes, to the migration's target, which then has to activate the guest.
     fn hand_over(&mut self, id: &InstanceId, migration: Migration, succession: Succession, stamp: Stamp) {
         let Migration { from, to, generation, epoch, copy, .. } = migration;
+
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("a migrating instance is placed");
         placement.node = to;
@@ -258,6 +276,7 @@ impl State {
         placement.unit.generation = generation;
         placement.placed_at = stamp.at;
         placement.is_provisional = false;
+
         if let Some(next_runner) = migration.next_runner.clone() {
             self.replace_runner(id, next_runner);
         }
@@ -265,10 +284,12 @@ impl State {
         if copy.is_some() {
             self.promote(id, generation, stamp.attempt, succession);
         }
+
         let current =
             Migration { phase: Phase::Activating, phase_since: stamp.at, reserved: Resources::default(), ..migration };
         self.update_migrations(id, |record| *record = Migrations { current: Some(current), ..Migrations::default() });
         self.record_migration_event(id, MigrationEvent::HandedOver { from: self.nodes[&from].name.clone() });
+
         self.restart_reboot_timeout(from, stamp.at);
         self.compare_runners(&id.vm);
     }

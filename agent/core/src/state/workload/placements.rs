@@ -11,6 +11,8 @@ use blixard_model::replication::Handover;
 use blixard_model::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 use blixard_model::unit::CrashLoop;
 
+use crate::state::storage::volumes::VolumeLocation;
+use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::instance::InstanceExtras;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
@@ -34,7 +36,46 @@ impl State {
             return Err(Refusal::InstanceNotDesired { instance: id.clone() });
         };
         self.check_none_absent()?;
-        let instance = self.instances.get(id).cloned().expect("every declared replica has an instance");
+        self.check_follows_last_placement(id, node, generation)?;
+        let promotes = self.check_transfers(id, node, &spec)?;
+        let (mut placement, addresses) = self.next_placement(id, &spec, node, generation, at)?;
+
+        let before = self.placement(id).cloned();
+        let reason = if before.is_some() { PlacementReason::SpecChanged } else { self.placement_reason(id) };
+        let failover = placement.unit.failover;
+        let earlier_restarts = self.carry_restarts(&self.instances[id], &mut placement);
+
+        if promotes {
+            self.promote(id, generation, attempt, self.succession_after_stop(id));
+        }
+        let location = self.assign_volumes(id, &placement, before.as_ref());
+
+        let mut instance = Instance::new(generation, Some(placement));
+        instance.update_extras(|extras| {
+            *extras = inherited_extras(&self.instances[id], location);
+            extras.scheduling = self.scheduling_record(id).after_placement(node);
+            extras.addresses = addresses;
+            extras.earlier_restarts = earlier_restarts;
+        });
+        self.instances.insert(id.clone(), instance);
+        self.dirty.instances.insert(id.clone());
+
+        self.record_storage_of(id);
+        self.record_instance_event(id, node, InstanceEvent::Placed { generation, failover, because: reason });
+        if before.is_none() {
+            self.record_rollout_restart(id);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Refuses any generation but the next, and an instance that is still stopping or is placed on another node.
+    fn check_follows_last_placement(
+        &self,
+        id: &InstanceId,
+        node: NodeId,
+        generation: Generation,
+    ) -> Result<(), Refusal> {
+        let instance = self.instances.get(id).expect("every declared replica has an instance");
         if generation.0 != instance.generation.0 + 1 {
             return Err(Refusal::StaleGeneration {
                 instance: id.clone(),
@@ -42,38 +83,54 @@ impl State {
                 requested: generation,
             });
         }
-        let crash_loop = instance.crash_loop().cloned();
-        let last_exit = kept_exit(&instance);
-        let replica_phase = instance.replica_phase().after_placement(instance.placement.is_some());
-        let is_provisional =
-            instance.placement.is_none() && instance.target_node().is_none() && self.is_crowded(id, node, at);
-        let before = instance.placement;
-        if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
+
+        if let Some(before) = &instance.placement
+            && (before.stopping || before.node != node)
+        {
             return Err(Refusal::InstanceStillPlaced { instance: id.clone(), node: self.node_ref(before.node) });
         }
-        let promotes = self.check_transfers(id, node, &spec)?;
-        let failover = before.as_ref().map_or_else(|| self.failover(&spec), |before| before.unit.failover);
+        Ok(())
+    }
+
+    /// Returns the placement that an instance of `spec` gets on `node`, and its addresses. Refuses a node that cannot
+    /// run it.
+    fn next_placement(
+        &self,
+        id: &InstanceId,
+        spec: &VmSpec,
+        node: NodeId,
+        generation: Generation,
+        at: Timestamp,
+    ) -> Result<(Placement, Vec<AssignedAddresses>), Refusal> {
+        // An instance that is already placed keeps its failover mode and its sizing rule.
+        let before = self.placement(id);
+        let (failover, sizing_level) = match before {
+            Some(before) => (before.unit.failover, before.sizing_level),
+            None => (self.failover(spec), self.sizing_level()),
+        };
+
         let epoch = self.member(node)?.lease.epoch;
         if failover == Failover::Automatic {
-            self.check_armed(node, before.as_ref().map_or(epoch, |before| before.epoch))?;
+            self.check_armed(node, before.map_or(epoch, |before| before.epoch))?;
         }
-        let sizing_level = before.as_ref().map_or_else(|| self.sizing_level(), |before| before.sizing_level);
-        let request = spec.request(sizing_level);
-        let reserved = before.as_ref().map_or(request, |before| before.reserved.max(request));
-        let already_reserved =
-            before.as_ref().map_or_else(|| self.standby_reservation(id, node), |before| before.reserved);
         if before.is_none() {
             self.check_schedulable(node)?;
             self.check_anti_affinity(id, node)?;
         }
-        // Existing volumes already take their space. Nodes report sizes only from level 7.
-        let existing = Resources { disk_mib: self.existing_volumes_mib(id, node), ..Resources::default() };
-        self.check_capacity(node, reserved.saturating_sub(already_reserved.max(existing)))?;
-        self.check_vcpus(node, request.cpus)?;
-        let reason = if before.is_some() { PlacementReason::SpecChanged } else { self.placement_reason(id) };
-        let unit = spec.unit(id, generation, failover, sizing_level).expect("every declared replica has a runner");
-        let unit = if let Some(before) = &before { before.keeping_runner(unit) } else { unit };
-        let (assigned, unit) = self.with_addresses(&spec, unit)?;
+        let request = spec.request(sizing_level);
+        let reserved = self.reservation_for(id, node, request)?;
+
+        let mut unit = spec.unit(id, generation, failover, sizing_level).expect("every declared replica has a runner");
+        if let Some(before) = before {
+            unit = before.keeping_runner(unit);
+        }
+        let (addresses, unit) = self.with_addresses(spec, unit)?;
+
+        let is_provisional = before.is_none()
+            && self.instances[id].target_node().is_none()
+            && self.is_crowded(id, node, at)
+            && self.required_node(id, spec).is_none()
+            && spec.disk_mib == 0;
         let mut placement = Placement {
             node,
             unit,
@@ -92,52 +149,35 @@ impl State {
             in_place: spec.update_policy.unwrap_or_else(|| self.settings().update_policy) == UpdatePolicy::Live,
             replaced_runners: Box::default(),
             keeps_running: false,
-            is_provisional: is_provisional && self.required_node(id, &spec).is_none() && spec.disk_mib == 0,
+            is_provisional,
             is_replicated: spec.volumes.is_replicated(),
             mobility: None,
             is_held: before.is_none() && self.has_start_order(&id.vm),
             equivalent_runner: None,
         };
-        if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
+
+        if self.level() >= Some(REPLACED_RUNNERS_SINCE)
+            && let Some(before) = before
+        {
             placement.inherit(before);
-            // A live update would keep a runner that another VM is waiting for.
+            // A live update keeps the old runner in use, so it is ruled out if another VM is waiting for that runner.
             placement.in_place &= self.runners.get(&key_of(before.unit.runner.as_str())).is_none_or(|vm| *vm == id.vm);
         }
-        let earlier_restarts = self.carry_restarts(&self.instances[id], &mut placement);
-        if promotes {
-            self.promote(id, generation, attempt, self.succession_after_stop(id));
-        }
-        let location = self.assign_volumes(id, &placement, before.as_deref());
-        let copied = self.instances.get(id).filter(|_| location.is_some());
-        let standby = copied.and_then(Instance::standby).copied();
-        let incoming_copy = copied.and_then(Instance::incoming_copy);
-        let previous_standby = copied.and_then(Instance::previous_standby).copied().map(Box::new);
-        let earlier = &self.instances[id];
-        let mut instance = Instance::new(generation, Some(placement));
-        instance.update_extras(|extras| {
-            extras.fencing = earlier.fencing();
-            extras.transit.follows_failed_start = earlier.transit().follows_failed_start;
-            extras.migrations = earlier.migrations().cloned().map(Box::new);
-            extras.scheduling = self.scheduling_record(id).after_placement(node);
-            extras.replica_phase = replica_phase;
-            extras.crash_loop = crash_loop;
-            extras.addresses = assigned;
-            extras.last_exit = last_exit;
-            extras.earlier_restarts = earlier_restarts;
-            extras.standby = standby.map(Box::new);
-            extras.incoming_copy = incoming_copy;
-            extras.previous_standby = previous_standby;
-            extras.volumes_on = location.map(|location| location.node);
-            extras.history.volumes = location.map(|location| location.volumes).unwrap_or_default();
-        });
-        self.instances.insert(id.clone(), instance);
-        self.dirty.instances.insert(id.clone());
-        self.record_storage_of(id);
-        self.record_instance_event(id, node, InstanceEvent::Placed { generation, failover, because: reason });
-        if before.is_none() {
-            self.record_rollout_restart(id);
-        }
-        Ok(Reply::Done)
+        Ok((placement, addresses))
+    }
+
+    /// Returns the resources that a placement with `request` reserves on `node`. Refuses a node that lacks them.
+    fn reservation_for(&self, id: &InstanceId, node: NodeId, request: Resources) -> Result<Resources, Refusal> {
+        let (reserved, already_reserved) = match self.placement(id) {
+            Some(before) => (before.reserved.max(request), before.reserved),
+            None => (request, self.standby_reservation(id, node)),
+        };
+
+        // Existing volumes already take their space, so it need not be free. Nodes report sizes only from level 7.
+        let existing = Resources { disk_mib: self.existing_volumes_mib(id, node), ..Resources::default() };
+        self.check_capacity(node, reserved.saturating_sub(already_reserved.max(existing)))?;
+        self.check_vcpus(node, request.cpus)?;
+        Ok(reserved)
     }
 
     /// Refuses a placement during a migration, or on a node without the instance's volumes. Returns whether the node has
@@ -182,41 +222,52 @@ impl State {
         to: Option<NodeId>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        match self.placement(id) {
-            Some(placement) if placement.unit.generation == generation => {
-                let is_crash_looping = self.instances.get(id).is_some_and(Instance::should_move_for_crash_loop);
-                let node = placement.node;
-                let runner = placement.unit.runner.clone();
-                let moving = self.standby(id).filter(|standby| matches!(standby.handover, Some(Handover::Move { .. })));
-                let is_replicated = self.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated());
-                let reason = match self.nodes.get(&placement.node) {
-                    Some(node) if node.leaving => StopReason::Leaving,
-                    Some(node) if node.availability.is_draining() => StopReason::Draining,
-                    _ if is_replicated != placement.is_replicated && moving.is_none() => StopReason::FailoverChange,
-                    _ if is_crash_looping => StopReason::CrashLoop,
-                    _ if placement.is_provisional && !self.is_outdated(id) && !self.is_withheld(id) => {
-                        StopReason::Spread
-                    }
-                    _ if self.level() >= Some(REPLACED_RUNNERS_SINCE) && self.is_withheld(id) => StopReason::RolledBack,
-                    _ => moving.map_or(StopReason::Unsuitable, |standby| StopReason::Moved {
-                        to: self.nodes[&standby.node].name.clone(),
-                    }),
-                };
-                if let Some(to) = to.filter(|_| !placement.stopping) {
-                    self.reserve_next_node(id, to);
-                }
-                self.begin_stop(id, reason, at);
-                if is_crash_looping && let Some(instance) = self.instances.get_mut(id) {
-                    instance.update_extras(|extras| extras.crash_loop = Some(CrashLoopRecord { node, runner }));
-                }
-                Ok(Reply::Done)
-            }
-            Some(placement) => Err(Refusal::StaleGeneration {
-                instance: id.clone(),
-                current: placement.unit.generation,
-                requested: generation,
-            }),
-            None => Err(Refusal::InstanceNotPlaced { instance: id.clone() }),
+        let Some(placement) = self.placement(id) else {
+            return Err(Refusal::InstanceNotPlaced { instance: id.clone() });
+        };
+        let current = placement.unit.generation;
+        if current != generation {
+            return Err(Refusal::StaleGeneration { instance: id.clone(), current, requested: generation });
+        }
+
+        let reason = self.unplace_reason(id, placement);
+        let is_crash_looping = self.instances[id].should_move_for_crash_loop();
+        let crash_loop = CrashLoopRecord { node: placement.node, runner: placement.unit.runner.clone() };
+
+        if !placement.stopping
+            && let Some(to) = to
+        {
+            self.reserve_next_node(id, to);
+        }
+        self.begin_stop(id, reason, at);
+        if is_crash_looping && let Some(instance) = self.instances.get_mut(id) {
+            instance.update_extras(|extras| extras.crash_loop = Some(crash_loop));
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Returns why the leader ends the `placement` of an instance.
+    fn unplace_reason(&self, id: &InstanceId, placement: &Placement) -> StopReason {
+        let node = self.nodes.get(&placement.node);
+        let move_target = self.standby(id).filter(|standby| matches!(standby.handover, Some(Handover::Move { .. })));
+        let is_replicated = self.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated());
+
+        if node.is_some_and(|node| node.leaving) {
+            StopReason::Leaving
+        } else if node.is_some_and(|node| node.availability.is_draining()) {
+            StopReason::Draining
+        } else if is_replicated != placement.is_replicated && move_target.is_none() {
+            StopReason::FailoverChange
+        } else if self.instances[id].should_move_for_crash_loop() {
+            StopReason::CrashLoop
+        } else if placement.is_provisional && !self.is_outdated(id) && !self.is_withheld(id) {
+            StopReason::Spread
+        } else if self.level() >= Some(REPLACED_RUNNERS_SINCE) && self.is_withheld(id) {
+            StopReason::RolledBack
+        } else if let Some(target) = move_target {
+            StopReason::Moved { to: self.nodes[&target.node].name.clone() }
+        } else {
+            StopReason::Unsuitable
         }
     }
 
@@ -261,72 +312,54 @@ impl State {
     /// Applies a node's report on one instance. A report for another generation or from another node is stale and
     /// is ignored.
     fn report_vm(&mut self, node: NodeId, report: &VmReport, at: Timestamp) {
+        let id = &report.instance;
         let tracks_restarts = self.level() >= Some(crate::state::workload::rollouts::SINCE);
-        let Some(instance) = self.instances.get_mut(&report.instance) else { return };
-        let is_new_exit = report.last_exit.is_some() && report.last_exit != instance.last_exit();
+        let Some(instance) = self.instances.get_mut(id) else { return };
         let Some(placement) = instance.placement.as_mut() else { return };
         if placement.node != node || placement.unit.generation != report.generation {
             return;
         }
+
         if report.phase == InstancePhase::Stopped {
             if placement.stopping {
                 instance.update_extras(|extras| extras.last_exit = report.last_exit);
                 self.release_placement(
-                    &report.instance,
+                    id,
                     report.last_exit.map_or(InstanceEvent::Stopped, InstanceEvent::StoppedAfter),
                 );
             }
             return;
         }
+
         let events = events_of_report(placement, report);
-        let message: String = report.message.chars().take(MAX_MESSAGE_CHARS).collect();
-        let before = (placement.phase, placement.restarts, placement.consecutive_exits, placement.reserved);
         // A restart resets the phase's start time even if the phase is unchanged.
         if placement.phase != report.phase || (tracks_restarts && report.restarts > placement.restarts) {
             placement.phase_since = at;
         }
-        placement.phase = report.phase;
-        placement.restarts = report.restarts;
-        placement.consecutive_exits = report.ends;
-        if std::mem::replace(&mut placement.mobility, report.mobility) != report.mobility {
-            self.dirty.instances.insert(report.instance.clone());
-        }
-        // The declared runner may be able to start what this one cannot.
-        let is_failing =
-            report.ends >= CrashLoop::REPORTED_EXITS || report.phase == InstancePhase::Ended(Exit::NotStarted);
-        if is_failing && placement.equivalent_runner.take().is_some() {
-            self.dirty.instances.insert(report.instance.clone());
-        }
-        // While the instance is starting, its previous run may still hold resources.
-        if report.phase != InstancePhase::Starting {
-            placement.reserved = placement.request;
-        }
-        // A full disk pauses a guest, and postpones its update.
-        if !matches!(report.phase, InstancePhase::Starting | InstancePhase::Paused) && placement.confirm() {
-            self.dirty.instances.insert(report.instance.clone());
-        }
-        if before != (placement.phase, placement.restarts, placement.consecutive_exits, placement.reserved)
-            || placement.message != message
-        {
-            placement.message = message;
-            self.dirty.instances.insert(report.instance.clone());
-        }
+        let mut is_changed = update_from_report(placement, report);
+
+        let is_new_exit = report.last_exit.is_some() && report.last_exit != instance.last_exit();
         if is_new_exit {
-            instance.update_extras(|extras| extras.last_exit = report.last_exit);
-            self.dirty.instances.insert(report.instance.clone());
+            is_changed |= instance.update_extras(|extras| extras.last_exit = report.last_exit);
         }
         if report.phase == InstancePhase::Running && instance.transit().follows_failed_start {
-            instance.update_extras(|extras| extras.transit.follows_failed_start = false);
-            self.dirty.instances.insert(report.instance.clone());
+            is_changed |= instance.update_extras(|extras| extras.transit.follows_failed_start = false);
         }
-        // Any other forced stop is included in the event that ends the run.
+        if is_changed {
+            self.dirty.instances.insert(id.clone());
+        }
+
+        // Only the forced stop of a replaced run gets its own event. Any other is part of the event that ends the run.
         let is_replaced = is_new_exit && report.restarts == 0 && !matches!(report.phase, InstancePhase::Ended(_));
-        let killed = report.last_exit.and_then(Exit::cause).filter(|cause| is_replaced && cause.is_forced_stop());
-        killed
-            .map(InstanceEvent::Killed)
-            .into_iter()
-            .chain(events.into_iter().flatten())
-            .for_each(|what| self.record_instance_event(&report.instance, node, what));
+        if is_replaced
+            && let Some(cause) = report.last_exit.and_then(Exit::cause)
+            && cause.is_forced_stop()
+        {
+            self.record_instance_event(id, node, InstanceEvent::Killed(cause));
+        }
+        for event in events.into_iter().flatten() {
+            self.record_instance_event(id, node, event);
+        }
     }
 
     /// Stops an instance, and removes it afterwards if it is no longer declared.
@@ -414,10 +447,62 @@ impl State {
     }
 }
 
-/// Returns the last exit that the next placement keeps. A changed declaration clears it, so that a forced stop for that
-/// change is a new event.
-fn kept_exit(instance: &Instance) -> Option<Exit> {
-    instance.last_exit().filter(|_| instance.placement.is_none())
+/// Returns the extras that the next placement of an instance inherits, if its volumes will be at `location`.
+fn inherited_extras(earlier: &Instance, location: Option<VolumeLocation>) -> InstanceExtras {
+    let was_placed = earlier.placement.is_some();
+    let mut extras = InstanceExtras {
+        replica_phase: earlier.replica_phase().after_placement(was_placed),
+        crash_loop: earlier.crash_loop().cloned(),
+        // A changed declaration clears the last exit, so that a forced stop for that change is a new event.
+        last_exit: if was_placed { None } else { earlier.last_exit() },
+        migrations: earlier.migrations().cloned().map(Box::new),
+        transit: Transit { follows_failed_start: earlier.transit().follows_failed_start, ..Transit::default() },
+        fencing: earlier.fencing(),
+        ..InstanceExtras::default()
+    };
+
+    if let Some(location) = location {
+        extras.volumes_on = Some(location.node);
+        extras.history.volumes = location.volumes;
+        extras.standby = earlier.standby().copied().map(Box::new);
+        extras.previous_standby = earlier.previous_standby().copied().map(Box::new);
+        extras.incoming_copy = earlier.incoming_copy();
+    }
+    extras
+}
+
+/// Updates a placement from its node's report, and returns whether it changed.
+fn update_from_report(placement: &mut Placement, report: &VmReport) -> bool {
+    let message: String = report.message.chars().take(MAX_MESSAGE_CHARS).collect();
+    let mut is_changed = placement.phase != report.phase
+        || placement.restarts != report.restarts
+        || placement.consecutive_exits != report.ends
+        || placement.mobility != report.mobility
+        || placement.message != message;
+    placement.phase = report.phase;
+    placement.restarts = report.restarts;
+    placement.consecutive_exits = report.ends;
+    placement.mobility = report.mobility;
+    placement.message = message;
+
+    // The declared runner may be able to start what this one cannot, so the two no longer count as equivalent.
+    let is_failing = report.ends >= CrashLoop::REPORTED_EXITS || report.phase == InstancePhase::Ended(Exit::NotStarted);
+    if is_failing && placement.equivalent_runner.is_some() {
+        placement.equivalent_runner = None;
+        is_changed = true;
+    }
+
+    // While the instance is starting, its previous run may still hold resources, so they stay reserved.
+    if report.phase != InstancePhase::Starting && placement.reserved != placement.request {
+        placement.reserved = placement.request;
+        is_changed = true;
+    }
+
+    // A full disk pauses a guest and postpones its update, so a paused guest does not confirm this generation.
+    if !matches!(report.phase, InstancePhase::Starting | InstancePhase::Paused) {
+        is_changed |= placement.confirm();
+    }
+    is_changed
 }
 
 /// Returns the events that a report causes. Restarts are recorded only when their count doubles, so that a crash loop

@@ -102,33 +102,49 @@ impl State {
         if before.map(|vm| &vm.spec) == vm.map(|vm| &vm.spec) {
             return;
         }
-        if before.zip(vm).is_some_and(|(before, vm)| self.keep_rollout(name, &before.spec, &vm.spec)) {
+        if let Some(before) = before
+            && let Some(vm) = vm
+            && self.keep_rollout(name, &before.spec, &vm.spec)
+        {
             return;
         }
+
         self.end_probation(name);
-        let known = self.rollouts.remove(name);
-        if known.is_some() {
+        let interrupted = self.rollouts.remove(name);
+        if interrupted.is_some() {
             self.dirty.rollouts.insert(name.clone());
         }
         if vm.is_none() && self.previous_specs.remove(name).is_some() {
             self.dirty.previous_specs.insert(name.clone());
         }
-        let Some(before) = before else { return };
-        let Some(vm) = vm else { return };
-        if self.level() < Some(SINCE) {
-            return;
+
+        if self.level() >= Some(SINCE)
+            && let Some(before) = before
+            && let Some(vm) = vm
+        {
+            self.begin_rollout(name, &before.spec, vm, interrupted, at);
         }
-        let has_volumes = before.spec.disk_mib > 0 || vm.spec.disk_mib > 0;
-        let is_rolled_back = known.as_ref().is_some_and(|known| known.phase == RolloutPhase::RolledBack);
+    }
+
+    /// Starts the rollout from the spec `before` to that of `vm`, unless no instance has to restart. `interrupted` is
+    /// the rollout that this change has ended.
+    fn begin_rollout(&mut self, name: &VmName, before: &VmSpec, vm: &Vm, interrupted: Option<Rollout>, at: Timestamp) {
+        let has_volumes = before.disk_mib > 0 || vm.spec.disk_mib > 0;
+        let is_rolled_back = interrupted.as_ref().is_some_and(|rollout| rollout.phase == RolloutPhase::RolledBack);
         let next = if has_volumes && !is_rolled_back { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
         self.reset_replica_phases(name, next);
-        let last_good = known.map_or_else(|| self.with_running_runners(name, &before.spec), |known| known.last_good);
+
+        let last_good = match interrupted {
+            Some(rollout) => rollout.last_good,
+            None => self.with_running_runners(name, before),
+        };
         if !vm.running || !self.restarts_instances(name, &vm.spec) {
             if last_good.runners != vm.spec.runners {
                 self.set_previous_spec(name, &last_good);
             }
             return;
         }
+
         let phase = match vm.spec.update_policy.unwrap_or_else(|| self.settings().update_policy) {
             UpdatePolicy::Rolling | UpdatePolicy::Live => RolloutPhase::Progressing,
             UpdatePolicy::OnRestart => RolloutPhase::OnRestart,
@@ -137,6 +153,7 @@ impl State {
         // Disk limits protect other VMs, so a rollback must not undo them.
         let last_good = VmSpec { disk_limits: vm.spec.disk_limits, ..last_good };
         self.set_rollout(name, Rollout { last_good, started_at: at, phase, reason: String::new() });
+
         if phase == RolloutPhase::Progressing {
             self.record_rollout_event(name, RolloutEvent::Started);
         }
@@ -159,28 +176,38 @@ impl State {
     /// Keeps a VM's rollout if the new spec is the same release, and returns whether it did. So a release that has
     /// failed does not return with a change of priority or replicas.
     fn keep_rollout(&mut self, name: &VmName, before: &VmSpec, spec: &VmSpec) -> bool {
-        let Some(known) = self.rollouts.get(name).filter(|_| self.level() >= Some(RELEASES_SINCE)) else {
+        if self.level() < Some(RELEASES_SINCE) {
             return false;
-        };
-        let has_failed =
-            matches!(known.phase, RolloutPhase::Halted | RolloutPhase::RollingBack | RolloutPhase::RolledBack);
-        let keeps_policy = before.update_policy == spec.update_policy;
-        // New checks need no rollout, so they must not end the probation of the same guest.
-        let with_checks =
-            || VmSpec { ready: spec.ready.clone(), live: spec.live.clone(), checks: spec.checks, ..before.clone() };
-        let is_kept = match known.phase {
-            RolloutPhase::Probation => with_checks().is_same_release(spec),
-            _ => before.is_same_release(spec) && (has_failed || (keeps_policy && !known.is_idle())),
-        };
-        if is_kept {
-            let mut last_good = known.last_good.operated_as(spec);
-            // The default depends on the release's checks.
-            if before.min_healthy_seconds == spec.min_healthy_seconds {
-                last_good.min_healthy_seconds = known.last_good.min_healthy_seconds;
-            }
-            self.set_rollout(name, Rollout { last_good, ..known.clone() });
         }
-        is_kept
+        let Some(rollout) = self.rollouts.get(name) else { return false };
+
+        let is_kept = match rollout.phase {
+            RolloutPhase::Probation => {
+                // New checks need no rollout, so they must not end the probation of the same guest.
+                let with_new_checks = VmSpec {
+                    ready: spec.ready.clone(),
+                    live: spec.live.clone(),
+                    checks: spec.checks,
+                    ..before.clone()
+                };
+                with_new_checks.is_same_release(spec)
+            }
+            RolloutPhase::Halted | RolloutPhase::RollingBack | RolloutPhase::RolledBack => before.is_same_release(spec),
+            RolloutPhase::Progressing => before.is_same_release(spec) && before.update_policy == spec.update_policy,
+            RolloutPhase::Waiting | RolloutPhase::OnRestart => false,
+        };
+        if !is_kept {
+            return false;
+        }
+
+        let mut last_good = rollout.last_good.operated_as(spec);
+        // The default of this setting depends on the release's checks, so the good spec keeps its own value unless the
+        // setting has changed.
+        if before.min_healthy_seconds == spec.min_healthy_seconds {
+            last_good.min_healthy_seconds = rollout.last_good.min_healthy_seconds;
+        }
+        self.set_rollout(name, Rollout { last_good, ..rollout.clone() });
+        true
     }
 
     /// Applies a rollout step that the leader decided.
@@ -191,39 +218,15 @@ impl State {
         step: &RolloutStep,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(rollout) =
-            self.rollouts.get(name).filter(|known| known.started_at == began && !known.is_idle()).cloned()
-        else {
-            return Err(Refusal::RolloutFinished { vm: name.clone() });
+        let rollout = match self.rollouts.get(name) {
+            Some(rollout) if rollout.started_at == began && !rollout.is_idle() => rollout.clone(),
+            _ => return Err(Refusal::RolloutFinished { vm: name.clone() }),
         };
+
         match step {
             RolloutStep::Update(replica) => self.begin_replica_update(&instance(name, *replica), at),
-            RolloutStep::Ready(replica) => {
-                let id = instance(name, *replica);
-                if let Some(ReplicaPhase::Updating(UpdateStart { prior_restarts, .. })) =
-                    self.instances.get(&id).map(Instance::replica_phase)
-                {
-                    let restarts = self.instances[&id].placement.as_ref().map_or(0, |placement| placement.restarts);
-                    let has_probation =
-                        rollout.phase == RolloutPhase::Progressing && self.level() >= Some(RELEASES_SINCE);
-                    let probation = has_probation.then_some(Probation { since: at, restarts });
-                    self.set_replica_phase(&id, ReplicaPhase::Ready { prior_restarts, probation });
-                }
-            }
-            RolloutStep::Fail { replica, why } => {
-                let failed = instance(name, *replica);
-                let why: String = format!("{failed} {why}").chars().take(MAX_REASON_CHARS).collect();
-                let has_volumes =
-                    self.vm(name).is_some_and(|vm| vm.spec.disk_mib > 0) || rollout.last_good.disk_mib > 0;
-                if has_volumes {
-                    self.record_rollout_event(name, RolloutEvent::Halted { why: why.clone() });
-                    self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, reason: why, ..rollout });
-                } else {
-                    self.begin_rollback(name, Rollout { reason: why, ..rollout }, at);
-                    // The failed instance is not running, so it can be rolled back immediately.
-                    self.begin_replica_update(&failed, at);
-                }
-            }
+            RolloutStep::Ready(replica) => self.finish_replica_update(&instance(name, *replica), rollout.phase, at),
+            RolloutStep::Fail { replica, why } => self.fail_rollout(&instance(name, *replica), rollout, why, at),
             RolloutStep::End if rollout.phase == RolloutPhase::RollingBack => {
                 self.record_rollout_event(name, RolloutEvent::RolledBack);
                 self.set_rollout(name, Rollout { phase: RolloutPhase::RolledBack, ..rollout });
@@ -232,6 +235,33 @@ impl State {
             RolloutStep::End => self.finish_rollout(name),
         }
         Ok(Reply::Done)
+    }
+
+    /// Records that an instance has become ready after its update, in a rollout that is in `phase`.
+    fn finish_replica_update(&mut self, id: &InstanceId, phase: RolloutPhase, at: Timestamp) {
+        let Some(instance) = self.instances.get(id) else { return };
+        let ReplicaPhase::Updating(UpdateStart { prior_restarts, .. }) = instance.replica_phase() else { return };
+
+        let restarts = instance.placement.as_ref().map_or(0, |placement| placement.restarts);
+        let has_probation = phase == RolloutPhase::Progressing && self.level() >= Some(RELEASES_SINCE);
+        let probation = has_probation.then_some(Probation { since: at, restarts });
+        self.set_replica_phase(id, ReplicaPhase::Ready { prior_restarts, probation });
+    }
+
+    /// Rolls back the rollout in which the instance `failed` has failed, or halts it if the VM has volumes.
+    fn fail_rollout(&mut self, failed: &InstanceId, rollout: Rollout, why: &str, at: Timestamp) {
+        let name = &failed.vm;
+        let reason: String = format!("{failed} {why}").chars().take(MAX_REASON_CHARS).collect();
+
+        let has_volumes = self.vm(name).is_some_and(|vm| vm.spec.disk_mib > 0) || rollout.last_good.disk_mib > 0;
+        if has_volumes {
+            self.record_rollout_event(name, RolloutEvent::Halted { why: reason.clone() });
+            self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, reason, ..rollout });
+        } else {
+            self.begin_rollback(name, Rollout { reason, ..rollout }, at);
+            // The failed instance is not running, so it can be rolled back immediately.
+            self.begin_replica_update(failed, at);
+        }
     }
 
     /// Returns whether a user can start or retry this rollout. A rollback may never end, so it can be interrupted.
@@ -245,19 +275,20 @@ impl State {
         let Some(known) = self.rollouts.get(name).filter(|known| self.can_resume(known)).cloned() else {
             return Err(Refusal::NoPendingUpdate { vm: name.clone() });
         };
+
         if known.phase != RolloutPhase::Halted {
             let has_volumes = vm.spec.disk_mib > 0 || known.last_good.disk_mib > 0;
             let is_final = has_volumes && !matches!(known.phase, RolloutPhase::RollingBack | RolloutPhase::RolledBack);
-            self.reset_replica_phases(
-                name,
-                if is_final { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending },
-            );
+            let next = if is_final { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
+            self.reset_replica_phases(name, next);
         }
+
         self.record_rollout_event(name, RolloutEvent::Started);
         self.set_rollout(
             name,
             Rollout { started_at: at, phase: RolloutPhase::Progressing, reason: String::new(), ..known },
         );
+
         // Reset the baseline, so that earlier exits do not count against this attempt.
         let tried = self.instances_of(name).filter(|(_, instance)| instance.replica_phase().has_started());
         for id in tried.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
@@ -272,15 +303,13 @@ impl State {
         if self.rollouts.get(name).is_some_and(|known| known.target(&vm.spec) == &known.last_good) {
             return Err(Refusal::AlreadyRolledBack { vm: name.clone() });
         }
-        let Some(last_good) = self.rollback_spec(name).filter(|_| vm.running) else {
-            return Err(Refusal::NoRollbackTarget { vm: name.clone() });
+        let last_good = match self.rollback_spec(name) {
+            Some(spec) if vm.running => VmSpec { disk_limits: vm.spec.disk_limits, ..spec },
+            _ => return Err(Refusal::NoRollbackTarget { vm: name.clone() }),
         };
-        let last_good = VmSpec { disk_limits: vm.spec.disk_limits, ..last_good };
-        self.begin_rollback(
-            name,
-            Rollout { last_good, started_at: at, phase: RolloutPhase::RollingBack, reason: String::new() },
-            at,
-        );
+
+        let rollout = Rollout { last_good, started_at: at, phase: RolloutPhase::RollingBack, reason: String::new() };
+        self.begin_rollback(name, rollout, at);
         Ok(Reply::Done)
     }
 

@@ -67,19 +67,26 @@ impl State {
 
     /// Returns the VM that declares `runner`, still runs it, or can be rolled back to it.
     pub fn vm_of_runner(&self, runner: &StorePath) -> Option<&VmName> {
-        let replaced = || self.rollouts.iter().find(|(_, rollout)| rollout.last_good.runners.contains(runner));
-        // The runners are the first field of a spec.
-        let previous =
-            || self.previous_specs.iter().find(|(_, spec)| spec.header::<Vec<&str>>().contains(&runner.as_str()));
-        let placed = || {
-            let mut units = self.instances.values().filter_map(|instance| Some(&instance.placement.as_ref()?.unit));
-            units.find(|unit| unit.runner == *runner).map(|unit| &unit.instance.vm)
-        };
-        self.runners
-            .get(&key_of(runner.as_str()))
-            .or_else(|| replaced().map(|(vm, _)| vm))
-            .or_else(|| previous().map(|(vm, _)| vm))
-            .or_else(placed)
+        if let Some(vm) = self.runners.get(&key_of(runner.as_str())) {
+            return Some(vm);
+        }
+
+        for (vm, rollout) in &self.rollouts {
+            if rollout.last_good.runners.contains(runner) {
+                return Some(vm);
+            }
+        }
+
+        for (vm, spec) in &self.previous_specs {
+            // The runners are the first field of a spec, so the rest need not be decoded.
+            if spec.header::<Vec<&str>>().contains(&runner.as_str()) {
+                return Some(vm);
+            }
+        }
+
+        let mut placements = self.instances.values().filter_map(|instance| instance.placement.as_ref());
+        let placement = placements.find(|placement| placement.unit.runner == *runner)?;
+        Some(&placement.unit.instance.vm)
     }
 
     /// Returns why an instance cannot start with `spec`, its desired spec, on any node.
@@ -98,28 +105,38 @@ impl State {
     /// Like [`Self::runner_user`], once the lease of the node `lost` has expired.
     pub fn runner_user_after_loss(&self, id: &InstanceId, spec: &VmSpec, lost: Option<NodeId>) -> Option<InstanceId> {
         let index = self.undeclared_runners();
-        let is_behind = self.uses_previous_spec(id);
         if index.users.is_empty() {
             return None;
         }
         let runner = spec.runners.get(usize::from(id.replica))?;
-        let own = self.placement(id);
-        if own.is_some_and(|placement| placement.unit.runner == *runner) {
+        if self.placement(id).is_some_and(|placement| placement.unit.runner == *runner) {
             return None;
         }
+
         let key = key_of(runner.as_str());
-        let owner = self.runners.get(&key).filter(|_| is_behind);
-        let declaring = owner.into_iter().flat_map(|vm| self.instances_of(vm)).map(|(other, _)| other);
-        // An instance that has not been updated keeps its claim across a failover.
-        let needs_it = |other: &InstanceId| {
-            !is_behind && self.is_desired(other) && self.uses_previous_spec(other) && self.is_previous(other, runner)
-        };
-        let mut others = index.users.get(&key).into_iter().flatten().chain(declaring).filter(|other| *other != id);
-        let is_fenced = |other: &InstanceId| {
-            self.placement(other)
-                .is_some_and(|placed| Some(placed.node) == lost && placed.unit.failover == Failover::Automatic)
-        };
-        others.find(|other| (self.may_run(other, runner) && !is_fenced(other)) || needs_it(other)).cloned()
+        let undeclared_users = index.users.get(&key).into_iter().flatten();
+        // The runner of a previous spec may now be declared for another instance, which the index does not list.
+        let is_behind = self.uses_previous_spec(id);
+        let declaring_vm = if is_behind { self.runners.get(&key) } else { None };
+        let declared_users = declaring_vm.into_iter().flat_map(|vm| self.instances_of(vm)).map(|(other, _)| other);
+
+        for other in undeclared_users.chain(declared_users).filter(|other| *other != id) {
+            if self.may_run(other, runner) && !self.is_fenced_with(other, lost) {
+                return Some(other.clone());
+            }
+            // An instance that has not been updated keeps its runner across a failover.
+            if !is_behind && self.is_desired(other) && self.uses_previous_spec(other) && self.is_previous(other, runner)
+            {
+                return Some(other.clone());
+            }
+        }
+        None
+    }
+
+    /// Returns whether an instance has certainly stopped once the lease of the node `lost` has expired.
+    fn is_fenced_with(&self, id: &InstanceId, lost: Option<NodeId>) -> bool {
+        self.placement(id)
+            .is_some_and(|placement| Some(placement.node) == lost && placement.unit.failover == Failover::Automatic)
     }
 
     fn may_run(&self, id: &InstanceId, runner: &StorePath) -> bool {

@@ -113,6 +113,7 @@ impl State {
         match *decision {
             SchedulingDecision::Relocate { generation, to, reason, is_live } => {
                 let from = self.node_of_generation(id, generation)?;
+
                 if is_live {
                     self.request_migration(id, to, None, stamp)?;
                 } else if self.volumes_on(id).is_some() {
@@ -120,8 +121,10 @@ impl State {
                 } else {
                     self.move_instance(id, to, LocalVolumes::Keep, stamp.at)?;
                 }
+
                 self.update_scheduling(id, |record| record.last_relocation = Some((to, stamp.at)));
-                // The event is the cause of those that the move has recorded.
+
+                // This event is the cause of those that the move has recorded, so it is inserted before them.
                 let what = InstanceEvent::Relocating(self.nodes[&to].name.clone(), reason);
                 let node = self.nodes[&from].name.clone();
                 self.dirty.new_events.insert(0, EventKind::Instance { instance: id.clone(), node, what });

@@ -154,6 +154,7 @@ impl State {
         if self.level() < Some(SINCE) {
             return self.evict_tasks_legacy();
         }
+
         let mut count = self.tasks.len() + 1;
         let mut bytes = self.task_bytes() + more;
         let is_too_much = |count, bytes| count > MAX_TASKS || bytes > MAX_TOTAL_BYTES;
@@ -169,6 +170,7 @@ impl State {
         if is_too_much(count, bytes) {
             return Err(Refusal::TaskQueueFull);
         }
+
         for id in evicted {
             self.tasks.remove(&id);
             self.dirty.tasks.insert(id);
@@ -223,7 +225,8 @@ impl State {
     pub(in crate::state) fn end_task(&mut self, id: TaskId, exit: Exit, reason: &str, at: Timestamp) {
         let confirms_stops = self.recovers_tasks();
         let task = self.tasks.get_mut(&id).expect("the caller checked that the task exists");
-        // A host starts a task only after it was recorded as running.
+
+        // A host starts a task only after it was recorded as running, so no other task has processes to stop.
         let is_stopping = confirms_stops
             && task.phase == Some(TaskPhase::Running)
             && matches!(exit, Exit::Cancelled | Exit::TimedOut);
@@ -232,30 +235,44 @@ impl State {
         task.phase_since = at;
         task.message = reason.chars().take(MAX_MESSAGE_CHARS).collect();
         self.dirty.tasks.insert(id);
-        let mut spec = task.spec.clone();
+
         let has_failed = !exit.is_success() && !matches!(exit, Exit::Cancelled | Exit::Skipped);
-        if !has_failed || spec.terms.retries == 0 {
-            return;
+        if has_failed && task.spec.terms.retries > 0 {
+            self.queue_retry(id, exit, at);
         }
+    }
+
+    /// Adds a retry of the task `failed`, which has ended with `exit`, unless the queue is full.
+    fn queue_retry(&mut self, failed: TaskId, exit: Exit, at: Timestamp) {
+        let confirms_stops = self.recovers_tasks();
+        let is_stopping = self.tasks[&failed].stopping.is_some();
+        let mut spec = self.tasks[&failed].spec.clone();
+
         // The failed task is finished, so it may itself be evicted for its retry.
         if self.evict_tasks(bytes(&spec)).is_err() {
             return;
         }
-        let least = if exit == Exit::TimedOut && !confirms_stops { STOP_TIMEOUT_MS } else { 0 };
-        let wait = RETRY_DELAY_MS.saturating_mul(1 << spec.terms.failed.min(10)).clamp(least, MAX_RETRY_DELAY_MS);
+
+        // Without confirmed stops, only the delay keeps a retry from overlapping with an attempt that has timed out.
+        let min_delay_ms = if exit == Exit::TimedOut && !confirms_stops { STOP_TIMEOUT_MS } else { 0 };
+        let backoff_ms = RETRY_DELAY_MS.saturating_mul(1 << spec.terms.failed.min(10));
+        let not_before = Timestamp(at.0.saturating_add(backoff_ms.clamp(min_delay_ms, MAX_RETRY_DELAY_MS)));
+
         spec.terms.retries -= 1;
         spec.terms.failed += 1;
-        let not_before = Timestamp(at.0.saturating_add(wait));
-        let ordering = TaskOrdering { not_before, after: is_stopping.then_some(id), retry: None };
+        let ordering = TaskOrdering { not_before, after: is_stopping.then_some(failed), retry: None };
         let retry = self.add_task(spec, ordering, at);
-        if let Some(task) = self.tasks.get_mut(&id) {
+        if let Some(task) = self.tasks.get_mut(&failed) {
             task.ordering.retry = Some(retry);
         }
+
+        // Below feature level 7, the next run of a schedule waits for one particular task, which is now the retry.
         if !confirms_stops && self.tasks[&retry].spec.terms.due.is_some() {
-            let waiting = self.tasks.iter().filter(|(_, task)| task.ordering.after == Some(id)).map(|(id, _)| *id);
-            for waiting in waiting.collect::<Vec<_>>() {
-                self.tasks.get_mut(&waiting).expect("the task was looked up above").ordering.after = Some(retry);
-                self.dirty.tasks.insert(waiting);
+            for (id, task) in &mut self.tasks {
+                if task.ordering.after == Some(failed) {
+                    task.ordering.after = Some(retry);
+                    self.dirty.tasks.insert(*id);
+                }
             }
         }
     }

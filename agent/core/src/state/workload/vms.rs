@@ -146,24 +146,8 @@ impl State {
         };
         self.dirty.vms.insert(name.clone());
         self.known_conflict = KnownConflict::default();
-        let digest_before = self.runners_digest;
-        let declared_before = before.as_ref().map(Packed::value);
-        let before = before.as_ref().map(Packed::header::<VmHeader>);
-        for runner in before.iter().flat_map(|vm| &vm.runners) {
-            let key = key_of(runner);
-            // The same manifest may already have reassigned the runner to another VM.
-            if self.runners.get(&key) == Some(name) {
-                self.runners.remove(&key);
-                self.runners_digest.toggle(key);
-            }
-        }
-        for runner in vm.iter().flat_map(|vm| &vm.spec.runners) {
-            let key = key_of(runner.as_str());
-            if self.runners.insert(key, name.clone()).is_none() {
-                self.runners_digest.toggle(key);
-            }
-        }
-        self.dirty.runners |= self.runners_digest != digest_before;
+        self.index_runners(name, before.as_ref(), vm);
+
         for id in vm.iter().flat_map(|vm| vm.spec.instances(name)) {
             if !self.instances.contains_key(&id) {
                 let generation = self.counters.generation_floor;
@@ -173,11 +157,38 @@ impl State {
                 }
             }
         }
-        self.roll_out(name, declared_before.as_ref(), vm, at);
+
+        let before = before.as_ref().map(Packed::value);
+        self.roll_out(name, before.as_ref(), vm, at);
+
         let own = self.instances_of(name).map(|(id, _)| id);
         for id in own.filter(|id| !self.is_desired(id)).cloned().collect::<Vec<_>>() {
             self.stop_instance(&id, at);
         }
+    }
+
+    /// Replaces the runners that a VM had `before` with those of `vm`, in the runner index and its digest.
+    fn index_runners(&mut self, name: &VmName, before: Option<&Packed<Vm>>, vm: Option<&Vm>) {
+        let digest_before = self.runners_digest;
+
+        let before = before.map(Packed::header::<VmHeader>);
+        for runner in before.iter().flat_map(|vm| &vm.runners) {
+            let key = key_of(runner);
+            // The same manifest may already have reassigned the runner to another VM, whose entry must stay.
+            if self.runners.get(&key) == Some(name) {
+                self.runners.remove(&key);
+                self.runners_digest.toggle(key);
+            }
+        }
+
+        for runner in vm.iter().flat_map(|vm| &vm.spec.runners) {
+            let key = key_of(runner.as_str());
+            if self.runners.insert(key, name.clone()).is_none() {
+                self.runners_digest.toggle(key);
+            }
+        }
+
+        self.dirty.runners |= self.runners_digest != digest_before;
     }
 }
 

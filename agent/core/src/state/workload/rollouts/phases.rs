@@ -84,11 +84,10 @@ impl ReplicaPhase {
 
     /// Returns the phase after a placement. Restarts are counted from 0 unless the instance `was_placed` before.
     pub(in crate::state) fn after_placement(self, was_placed: bool) -> Self {
-        match self.probation().filter(|_| !was_placed) {
-            Some(probation) => {
-                Self::Ready { prior_restarts: 0, probation: Some(Probation { restarts: 0, ..probation }) }
-            }
-            None => self,
+        if !was_placed && let Some(probation) = self.probation() {
+            Self::Ready { prior_restarts: 0, probation: Some(Probation { restarts: 0, ..probation }) }
+        } else {
+            self
         }
     }
 }

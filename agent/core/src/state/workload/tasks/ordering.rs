@@ -48,14 +48,24 @@ impl State {
     /// Returns the active task for which the unplaced task `id` waits.
     pub fn task_blocker(&self, id: TaskId) -> Option<TaskId> {
         let task = self.tasks.get(&id)?;
-        let before = task.ordering.after.filter(|before| self.tasks.get(before).is_some_and(Task::is_active));
-        before.or_else(|| {
-            let name = task.spec.terms.name.as_ref().filter(|_| task.spec.terms.due.is_some())?;
-            // A retry belongs to an earlier run than any task that has not been tried yet.
-            let rank = |id: TaskId, task: &Task| (task.node.is_none(), task.spec.terms.failed == 0, id);
-            let mut others = self.active_tasks_named(name);
-            others.find(|(other, known)| rank(*other, known) < rank(id, task)).map(|(other, _)| other)
-        })
+        if let Some(before) = task.ordering.after
+            && self.tasks.get(&before).is_some_and(Task::is_active)
+        {
+            return Some(before);
+        }
+
+        // Only the run of a schedule also waits for the other tasks of its name.
+        let is_scheduled = task.spec.terms.due.is_some();
+        if !is_scheduled {
+            return None;
+        }
+        let name = task.spec.terms.name.as_ref()?;
+
+        // A retry belongs to an earlier run than any task that has not been tried yet, so it ranks before them.
+        let rank = |id: TaskId, task: &Task| (task.node.is_none(), task.spec.terms.failed == 0, id);
+        let (blocker, _) =
+            self.active_tasks_named(name).find(|(other_id, other)| rank(*other_id, other) < rank(id, task))?;
+        Some(blocker)
     }
 
     /// Returns whether the previous run may still be stopping, at a feature level at which hosts do not confirm stops.
@@ -75,22 +85,37 @@ impl State {
             self.check_occurrence(name, due, at)?;
         }
         self.evict_tasks(bytes(spec))?;
-        let mut ordering = Some(TaskOrdering::default());
-        if let Some((name, due)) = occurrence {
-            self.last_scheduled.insert(name.clone(), LastRun { at: due.at, calendar: due.calendar });
-            self.dirty.last_scheduled.insert(name.clone());
-            ordering = if self.recovers_tasks() {
-                let ahead = self.supersede_runs(name, spec, at);
-                ordering.filter(|_| ahead == 0 || (due.waits && ahead <= MAX_QUEUED_RUNS))
-            } else {
-                self.legacy_ordering(name, due.waits)
-            };
-        }
+
+        let ordering = match occurrence {
+            Some((name, due)) => self.accept_occurrence(name, due, spec, at),
+            None => Some(TaskOrdering::default()),
+        };
+
         let id = self.add_task(spec.clone(), ordering.unwrap_or_default(), at);
         if ordering.is_none() {
             self.end_task(id, Exit::Skipped, "", at);
         }
         Ok(Reply::Task(id))
+    }
+
+    /// Records an occurrence of a schedule. Returns the ordering of its run, or `None` if the run is skipped.
+    fn accept_occurrence(
+        &mut self,
+        name: &TaskName,
+        due: ScheduledRun,
+        spec: &TaskSpec,
+        at: Timestamp,
+    ) -> Option<TaskOrdering> {
+        self.last_scheduled.insert(name.clone(), LastRun { at: due.at, calendar: due.calendar });
+        self.dirty.last_scheduled.insert(name.clone());
+
+        if !self.recovers_tasks() {
+            return self.legacy_ordering(name, due.waits);
+        }
+
+        let ahead = self.supersede_runs(name, spec, at);
+        let may_queue = due.waits && ahead <= MAX_QUEUED_RUNS;
+        if ahead == 0 || may_queue { Some(TaskOrdering::default()) } else { None }
     }
 
     fn check_occurrence(&self, name: &TaskName, due: ScheduledRun, at: Timestamp) -> Result<(), Refusal> {
