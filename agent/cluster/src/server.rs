@@ -139,10 +139,13 @@ pub fn start(mut parts: ServerParts) -> (Handle, LoopExitReceiver) {
     let workers = AssignmentWatchers::default();
     let (serving, waiting) = WorkerService::new(workers.clone());
     let handle = Handle::new(&parts.common, inbox, view.clone(), &notifications, Some(serving));
+
+    // These tasks are cancelled when the event loop exits.
     let mut tasks = JoinSet::new();
     let demotion_watcher = handle.clone();
     tasks.spawn(async move { demotion_watcher.watch_for_demotion(raft).await });
     tasks.spawn(heartbeat_forwarding::run(handle.clone(), waiting));
+
     let node = Server::new(parts, handle.clone(), notifications, workers);
     let (end, ended) = oneshot::channel();
     tokio::spawn(async move {
@@ -285,7 +288,10 @@ impl Server {
     async fn run_once(&mut self, ticker: &mut ticker::Ticker, inputs: &mut Receiver<Input>) -> Result<(), NodeError> {
         ticker.set_max_ticks(self.driver.max_tick_burst());
         let (input, due) = ticker.next(inputs, self.apply_queue.has_ready(), self.ticks_to_act()).await;
-        (0..due.idle).for_each(|_| self.tick());
+
+        for _ in 0..due.idle {
+            self.tick();
+        }
         if let Some(input) = input {
             self.handle_input(input)?;
             for _ in 1..MAX_INPUT_BATCH {
@@ -293,15 +299,20 @@ impl Server {
                 self.handle_input(input)?;
             }
         }
-        (0..due.others).for_each(|_| self.tick());
+        for _ in 0..due.others {
+            self.tick();
+        }
+
         self.record_transfer();
         self.apply_queue.start_slice();
         self.process_ready()?;
+
         if !self.closing {
             self.run_leader_tasks();
             self.process_ready()?;
             self.start_copy();
         }
+
         self.closing |= self.demoted || self.driver.may_stop();
         if self.closing || self.driver.wants_checkpoint() {
             self.checkpoint_if_due();
@@ -349,9 +360,11 @@ impl Server {
 
     fn step(&mut self, message: Message) -> Result<(), NodeError> {
         let from = RaftId(message.from);
-        let follows = driver::is_follower_response(&message);
-        // These confirm lease renewals. Anything else could add writes, and delay the exit indefinitely.
-        if self.closing && !follows && message.msg_type() != MessageType::MsgHeartbeat {
+        let is_follower_response = driver::is_follower_response(&message);
+
+        // A closing node handles only heartbeats and followers' responses, which confirm lease renewals. Anything else
+        // could add writes, and delay the exit indefinitely.
+        if self.closing && !is_follower_response && message.msg_type() != MessageType::MsgHeartbeat {
             return Ok(());
         }
         if self.declines_transfer(&message) {
@@ -360,20 +373,22 @@ impl Server {
         if driver::announced_snapshot(&message).is_some() {
             return self.fetch_snapshot(message);
         }
+
         if let Err(error) = self.driver.step(message) {
             if let RefusedMessage::LostLog(lost) = error {
                 return Err(NodeError::LostLog(lost));
             }
-            let late = error.may_be_stale();
+            let may_be_stale = error.may_be_stale();
             let error = blixard_sys::error_chain(&error);
-            if late {
+            if may_be_stale {
                 tracing::debug!(peer = %from, error, "ignored a stale Raft message");
             } else {
                 tracing::warn!(peer = %from, error, "rejected a Raft message");
             }
             return Ok(());
         }
-        if follows {
+
+        if is_follower_response {
             self.followers.heard(from, self.ticks);
         }
         if let Some((node, _)) = self.view.read().state.node_of_raft(from) {
@@ -485,6 +500,7 @@ impl Server {
             tracing::info!(term, leader = soft.leader.map_or(0, |leader| leader.0), "leader changed");
             self.notifications.leader.send_replace(soft.leader);
         }
+
         if soft.role == Role::Leader {
             self.liveness.restart(self.ticks);
             self.grants.restart(boot_time::now());
@@ -494,12 +510,14 @@ impl Server {
         } else {
             self.reads.reject_heartbeats();
             if self.lead.transfer.take().is_some_and(|transfer| transfer.reason == TransferReason::DiskStalled) {
-                // This node cannot apply them. The callers retry, and get their responses from the next leader.
+                // This node cannot apply its pending proposals, because its disk has stalled. The callers retry, and
+                // get their responses from the next leader.
                 for waiting in self.proposals.expire(|_| true) {
                     waiting.fail(AttemptError::Unknown);
                 }
             }
         }
+
         self.notify_changed();
     }
 

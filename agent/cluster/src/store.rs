@@ -372,30 +372,34 @@ impl<H: StoreDir> Store<H> {
         checkpoint: &Checkpoint,
     ) -> Result<(), StoreError> {
         let identity = self.identity()?;
-        let fill = || {
-            let next = Self::unfinished(self.dir.clone())?;
-            let begun = next.database.begin_write();
-            let transaction = begun.map_err(|source| next.write_error(source.into()))?;
-            snapshot.read(|chunk| chunk.insert(&transaction).map_err(|source| next.write_error(source)))?;
-            let rest = || {
-                put(&transaction, changes, checkpoint)?;
-                if let Some(identity) = identity {
-                    transaction.open_table(META)?.insert(META_IDENTITY, identity.as_slice())?;
-                }
-                transaction.commit()?;
-                Ok(())
-            };
-            rest().map_err(|source| next.write_error(source))?;
-            Ok(next)
+        let mut next = match self.build_replacement(&snapshot, changes, checkpoint, identity.as_deref()) {
+            Ok(next) => next,
+            Err(error) => {
+                // The unfinished file may have filled a disk that others need. If this fails, startup removes it.
+                let _ = self.dir.remove(StoreFile::Unfinished);
+                return Err(error);
+            }
         };
-        let mut next = fill().inspect_err(|_| {
-            // The file may have filled a disk that others need. Startup would also remove it.
-            let _ = self.dir.remove(StoreFile::Unfinished);
-        })?;
+
         next.rename_into_place()?;
         next.checkpoint = checkpoint.clone();
         *self = next;
         snapshot.remove()
+    }
+
+    /// Creates an unfinished store, and writes the snapshot's rows and everything else to it in one transaction.
+    fn build_replacement(
+        &self,
+        snapshot: &Spool<H>,
+        changes: &[RowChange],
+        checkpoint: &Checkpoint,
+        identity: Option<&[u8]>,
+    ) -> Result<Self, StoreError> {
+        let next = Self::unfinished(self.dir.clone())?;
+        let transaction = next.database.begin_write().map_err(|source| next.write_error(source.into()))?;
+        snapshot.read(|chunk| chunk.insert(&transaction).map_err(|source| next.write_error(source)))?;
+        put_and_commit(transaction, changes, checkpoint, identity).map_err(|source| next.write_error(source))?;
+        Ok(next)
     }
 
     /// Stores this node's identity durably.
@@ -482,6 +486,21 @@ fn put(transaction: &WriteTransaction, changes: &[RowChange], checkpoint: &Check
             };
         }
     }
+    Ok(())
+}
+
+/// Writes `changes`, `checkpoint` and any `identity` in `transaction`, and commits it.
+fn put_and_commit(
+    transaction: WriteTransaction,
+    changes: &[RowChange],
+    checkpoint: &Checkpoint,
+    identity: Option<&[u8]>,
+) -> Result<(), redb::Error> {
+    put(&transaction, changes, checkpoint)?;
+    if let Some(identity) = identity {
+        transaction.open_table(META)?.insert(META_IDENTITY, identity)?;
+    }
+    transaction.commit()?;
     Ok(())
 }
 

@@ -323,52 +323,66 @@ struct Tail {
 }
 
 impl Replayed {
+    /// Replays one segment, which becomes the tail. Segments must be read oldest first.
     fn read<D: Disk>(&mut self, disk: &D, sequence: u64, is_last: bool) -> Result<(), WalError> {
         let name = segment::name(sequence);
-        let path = || disk.path(&name);
-        let mut bytes = disk.read(&name).map_err(|source| WalError::ReadSegment { path: path(), source })?;
-        let header = Header::decode(&bytes).map_err(|defect| match defect {
-            Defect::Foreign => WalError::ForeignFile { path: path() },
-            Defect::NewerFormat { version } => WalError::NewerFormat { path: path(), version },
-            Defect::Damaged { offset } => WalError::Damaged { path: path(), offset },
-        })?;
-        let damaged = |offset| WalError::Damaged { path: path(), offset };
-        if header.sequence != sequence {
-            return Err(damaged(0));
+        let path = disk.path(&name);
+        let mut bytes = disk.read(&name).map_err(|source| WalError::ReadSegment { path: path.clone(), source })?;
+        let header = decode_header(&path, &bytes, sequence)?;
+
+        if let Some(previous) = self.tail.take() {
+            self.closed.push(previous.closed);
         }
-        self.closed.extend(self.tail.take().map(|tail| tail.closed));
         if self.closed.is_empty() || header.base != self.replay.last() {
             // The log starts here: this is the oldest remaining segment, or a snapshot replaced everything before it.
             self.replay.entries.clear();
             self.replay.base = header.base;
-            self.closed.iter_mut().for_each(|segment| segment.highest_index = 0);
+            for segment in &mut self.closed {
+                segment.highest_index = 0;
+            }
         }
+
         let mut offset = segment::HEADER_BYTES;
         let mut highest_index = header.base.index;
         while let Some((payload, next)) = header.frame_at(&bytes, offset) {
-            let items = segment::items(payload).map_err(|source| WalError::DecodeRecord {
-                path: path(),
-                offset: offset as u64,
-                source,
-            })?;
+            let items = match segment::items(payload) {
+                Ok(items) => items,
+                Err(source) => return Err(WalError::DecodeRecord { path, offset: offset as u64, source }),
+            };
             for item in items {
                 match item {
                     Item::HardState(hard_state) => self.replay.hard_state = hard_state,
                     Item::Entry(entry) => {
                         highest_index = highest_index.max(entry.index);
-                        self.replay.put(entry).ok_or_else(|| damaged(offset as u64))?;
+                        if self.replay.put(entry).is_none() {
+                            return Err(WalError::Damaged { path, offset: offset as u64 });
+                        }
                     }
                 }
             }
             offset = next;
         }
-        let torn = offset < bytes.len();
-        if torn && (!is_last || header.has_frame_after(&bytes, offset)) {
-            return Err(damaged(offset as u64));
+
+        // A crash can tear only the last frame of the newest segment. Invalid bytes anywhere else are corruption.
+        let is_torn = offset < bytes.len();
+        if is_torn && (!is_last || header.has_frame_after(&bytes, offset)) {
+            return Err(WalError::Damaged { path, offset: offset as u64 });
         }
         bytes.truncate(offset);
         self.tail = Some(Tail { header, bytes, closed: ClosedSegment { sequence, highest_index } });
         Ok(())
+    }
+}
+
+/// Decodes the header of the segment at `path`, and checks that it has the `sequence` of the file's name.
+fn decode_header(path: &Path, bytes: &[u8], sequence: u64) -> Result<Header, WalError> {
+    let path = path.to_owned();
+    match Header::decode(bytes) {
+        Ok(header) if header.sequence == sequence => Ok(header),
+        Ok(_) => Err(WalError::Damaged { path, offset: 0 }),
+        Err(Defect::Foreign) => Err(WalError::ForeignFile { path }),
+        Err(Defect::NewerFormat { version }) => Err(WalError::NewerFormat { path, version }),
+        Err(Defect::Damaged { offset }) => Err(WalError::Damaged { path, offset }),
     }
 }
 

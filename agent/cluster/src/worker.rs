@@ -42,6 +42,7 @@ pub fn follow(common: CommonParts, spent: RaftId) -> (Handle, LoopExitReceiver) 
     let notifications = Notifications::default();
     let view = local_view::SharedView::new(State::default(), RaftStatus::for_worker(common.node));
     let handle = Handle::new(&common, inbox, view.clone(), &notifications, None);
+
     let initial_directory = common.directory.borrow().clone();
     let worker = Worker {
         node_id: common.node,
@@ -52,6 +53,7 @@ pub fn follow(common: CommonParts, spent: RaftId) -> (Handle, LoopExitReceiver) 
         notifications,
         has_assignment: watch::Sender::new(false),
     };
+
     let (end, ended) = oneshot::channel();
     tokio::spawn(async move {
         let result = tokio::select! {
@@ -110,6 +112,7 @@ impl Worker {
                 Err(FollowError::Removed { to }) => return Err(NodeError::Removed { own: self.node_id, by: to }),
                 Err(error) => return Ok(StreamEnd::Broken(blixard_sys::error_chain(&error))),
             };
+
             let last_applied = self.handle.view.read().status.applied;
             let assignment = Assignment::decode(&bytes, last_applied);
             let decoded = assignment.and_then(|assignment| Ok((assignment.applied, assignment.state()?)));
@@ -121,11 +124,13 @@ impl Worker {
                     return Ok(StreamEnd::Broken(error));
                 }
             };
+
             if is_first {
                 tracing::info!(peer = %server, applied, "following a server");
                 self.notifications.followed.send_replace(Some(server));
                 is_first = false;
             }
+
             if state.is_removed(self.node_id) {
                 return Err(NodeError::Removed { own: self.node_id, by: server });
             }
@@ -166,36 +171,48 @@ impl Worker {
         let mut unanswered = 0;
         let mut has_leader = true;
         loop {
-            let RenewalHistory { leader, last_server: helped, .. } = *self.handle.renewals.borrow();
-            let near = leader.and(helped).or(*self.notifications.followed.borrow());
-            let to = near.filter(|_| has_leader).or_else(|| self.server(attempt));
+            let to = match self.preferred_server() {
+                Some(server) if has_leader => Some(server),
+                _ => self.server(attempt),
+            };
             let agent = self.handle.agent();
-            let mut answer = match to {
+            let mut response = match to {
                 Some(to) => self.handle.transport().beat(to, agent).await.ok(),
                 None => None,
             };
-            has_leader = answer.as_ref().is_some_and(|beat| beat.leader.is_some());
-            unanswered = if answer.is_some() { 0 } else { unanswered + 1 };
+            has_leader = response.as_ref().is_some_and(|beat| beat.leader.is_some());
+
+            unanswered = if response.is_some() { 0 } else { unanswered + 1 };
             if unanswered >= MAX_UNANSWERED {
                 unanswered = 0;
-                answer = self.handle.transport().beat_configured().await;
+                response = self.handle.transport().beat_configured().await;
             }
-            self.on_heartbeat_response(answer);
-            if !has_leader {
-                // Otherwise, once renewals stop succeeding, the last successful server would be used forever.
-                self.handle.renewals.send_if_modified(|renewed| renewed.leader.take().is_some());
-                attempt = attempt.wrapping_add(1);
-                attempt = attempt.wrapping_add(usize::from(self.server(attempt) == to));
-            }
+            self.on_heartbeat_response(response);
+
             if has_leader {
-                wait_for_heartbeat_due(self.handle.renewals.subscribe(), HEARTBEAT_INTERVAL, |leader| {
-                    self.set_leader_node(leader);
-                })
-                .await;
-            } else {
-                tokio::time::sleep(RETRY_DELAY).await;
+                let renewals = self.handle.renewals.subscribe();
+                wait_for_heartbeat_due(renewals, HEARTBEAT_INTERVAL, |leader| self.set_leader_node(leader)).await;
+                continue;
             }
+
+            // Forget the leader of the last renewal. Otherwise, once renewals stop succeeding, the last successful
+            // server would be preferred forever.
+            self.handle.renewals.send_if_modified(|history| history.leader.take().is_some());
+
+            // Try the next server, but skip the one that has just failed to name a leader.
+            attempt = attempt.wrapping_add(1);
+            if self.server(attempt) == to {
+                attempt = attempt.wrapping_add(1);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Returns the server that forwarded the last lease renewal if that succeeded, or else the followed server.
+    fn preferred_server(&self) -> Option<NodeId> {
+        let RenewalHistory { leader, last_server, .. } = *self.handle.renewals.borrow();
+        let followed = *self.notifications.followed.borrow();
+        if leader.is_some() { last_server.or(followed) } else { followed }
     }
 
     fn on_heartbeat_response(&self, beat: Option<Beat>) {

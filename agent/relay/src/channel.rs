@@ -142,6 +142,7 @@ impl Channel {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
             Err(error) => return Err(error),
         };
+
         self.input.drain(..std::mem::take(&mut self.consumed));
         while !encrypted.is_empty() {
             if self.tls.read_tls(&mut encrypted)? == 0 {
@@ -152,6 +153,7 @@ impl Channel {
                 _ = self.tls.write_tls(&mut self.socket);
                 io::Error::new(io::ErrorKind::InvalidData, error)
             })?;
+
             let mut reader = self.tls.reader();
             let end = self.input.len() + state.plaintext_bytes_to_read();
             while self.input.len() < end {

@@ -31,6 +31,8 @@ impl Chunks {
         if start >= end {
             return;
         }
+
+        // A full set cannot take another range, so extend this one to its nearest neighbour.
         if self.ranges.len() >= MAX_RANGES {
             let before = self.ranges.range(..=end).next_back().map(|(_, end)| *end);
             let after = self.ranges.range(end + 1..).next().map(|(start, _)| *start);
@@ -41,14 +43,17 @@ impl Chunks {
                 (_, after) => end = after.unwrap_or(end),
             }
         }
-        while let Some((&other_start, &other_end)) =
-            self.ranges.range(..=end).next_back().filter(|(_, end)| **end >= start)
+
+        // Absorb every range that overlaps or touches this one.
+        while let Some((&other_start, &other_end)) = self.ranges.range(..=end).next_back()
+            && other_end >= start
         {
             self.ranges.remove(&other_start);
             self.count -= other_end - other_start;
             start = start.min(other_start);
             end = end.max(other_end);
         }
+
         self.ranges.insert(start, end);
         self.count += end - start;
     }

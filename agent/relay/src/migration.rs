@@ -82,8 +82,10 @@ impl Migrator {
     /// Runs until the instance has no order, or the relay stops.
     pub fn run(mut self) {
         self.resume_unconfirmed();
+
         while let Some(order) = self.order() {
-            // Closing this ends the target's hypervisor. That must not be reported before the failure that has caused it.
+            // Closing the link ends the target's hypervisor. It stays open until the order changes, so that this exit
+            // is not reported before the failure that has caused it.
             let mut link = None;
             let result = match &order.step {
                 Step::Check => self.check(&order).map(|(_, guest)| Some(Report::Checked(guest.booted))),
@@ -92,6 +94,7 @@ impl Migrator {
                 Step::Receive { from, .. } => self.receive(&order, *from),
                 Step::Activate { .. } => Ok(self.activate(&order)),
             };
+
             let report = result.unwrap_or_else(|failure| {
                 tracing::warn!(instance = %self.instance, error = %failure, "cannot migrate a guest");
                 Some(Report::Failed(failure))
@@ -99,10 +102,12 @@ impl Migrator {
             if report.is_some() {
                 self.publish(&order, report, None);
             }
+
             while self.has_order(&order) {
                 self.mailbox.wait([], Duration::from_secs(1));
             }
         }
+
         let is_over = !self.mailbox.lock().is_stopping;
         let forgotten = if is_over { arrival::forget(&self.shared, &self.instance) } else { Ok(()) };
         if let Err(error) = forgotten.and(run_dir::remove(&self.run_dir().migration_status(&self.instance))) {
@@ -120,7 +125,7 @@ impl Migrator {
 
     fn order(&self) -> Option<Order> {
         let inbox = self.mailbox.lock();
-        inbox.order.clone().filter(|_| !inbox.is_stopping)
+        if inbox.is_stopping { None } else { inbox.order.clone() }
     }
 
     /// Returns whether the current order is for the same step of the same migration, whatever its details.

@@ -12,7 +12,7 @@ use blixard_host::relay::ReplicationStatus;
 use blixard_host::run_dir;
 use blixard_host::volumes::watch::Event;
 use blixard_model::replication::{CopyReport, Guard, Order, PrimaryOrder};
-use blixard_model::types::{Generation, NodeId, Timestamp};
+use blixard_model::types::{Attempt, Generation, NodeId, Timestamp};
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
@@ -135,6 +135,7 @@ impl<'a> Primary<'a> {
             }
             _ => None,
         };
+
         let recover = |order: &PrimaryOrder| match &stored {
             Some(stored) => stored.replica_for(order),
             None => Replica::new(order.clone(), Guard::recover(None, order)),
@@ -153,12 +154,14 @@ impl<'a> Primary<'a> {
             unreadable: None,
             damage: None,
         };
+
         primary.take_over();
         primary.continue_after_orderly_stop();
         if !primary.serve() {
             primary.record_orderly_stop();
             return;
         }
+
         // From now on, the guest starts without asking the relay.
         _ = primary.record_event(Event::Unwatched);
         if let Err(error) = run_dir::remove(&path) {
@@ -181,7 +184,11 @@ impl<'a> Primary<'a> {
                 }
                 next_tick = Instant::now() + self.tick_interval();
             }
+
             let is_changed = self.transfer();
+
+            // Wait for a socket, a delivery or the next step that is due. A change or a delivery makes a tick due at
+            // once.
             let steps = self.replicas.iter().filter_map(Replica::next_step);
             let next_step = steps.fold(next_tick, Instant::min);
             let reads_writes = self.accepts_writes();
@@ -206,6 +213,7 @@ impl<'a> Primary<'a> {
     /// Does everything except moving data.
     fn tick(&mut self) {
         self.follow_order();
+
         let mailbox = Arc::clone(&self.worker.mailbox);
         // Requests are taken first, so that they are judged by a state of the hypervisor that is no older than they are.
         let verifying = if self.is_reconnecting() { None } else { mailbox.lock().verifying.take() };
@@ -215,11 +223,14 @@ impl<'a> Primary<'a> {
         for launcher in starting {
             self.admit_paused_start(launcher);
         }
+
         if !mailbox.lock().diverging.is_empty() {
             self.invalidate();
-            // Without a quorum, the launcher gives up and asks again for as long as that lasts.
+            // Drop the clients that have disconnected. While there is no quorum, the launcher keeps giving up and
+            // asking again.
             mailbox.lock().diverging.retain(|mut client| !matches!(client.read(&mut [0]), Ok(0)));
         }
+
         for index in 0..self.replicas.len() {
             self.watch_connection(index);
         }
@@ -228,12 +239,14 @@ impl<'a> Primary<'a> {
         }
         self.watch_checkpoint();
         self.watch_verification(verifying);
+
         for replica in self.replicas.iter_mut().filter(|replica| replica.guard.may_diverge()) {
             replica.continue_alone(self.source.as_ref(), self.guest.server.as_mut());
         }
         if self.may_diverge() {
             self.allow_starts();
         }
+
         self.store();
         self.publish();
     }
@@ -247,6 +260,7 @@ impl<'a> Primary<'a> {
         if self.replicas.is_empty() {
             return;
         }
+
         let order = match &self.worker.mailbox.lock().order {
             Some(Order::Primary(order)) if order.since == self.state.since => Some(order.clone()),
             _ => None,
@@ -257,13 +271,19 @@ impl<'a> Primary<'a> {
             self.watch_guest();
             self.worker.replace_handoff(self.handoff(hold.as_ref()));
         }
+
         let mut before = std::mem::take(&mut self.replicas);
         for order in order.iter().flat_map(PrimaryOrder::with_successor) {
             let known = before.iter().position(|replica| replica.order.standby == order.standby);
-            let mut replica = known.map_or_else(|| Replica::new(order.clone(), Guard::Free), |at| before.remove(at));
+            let mut replica = match known {
+                Some(index) => before.remove(index),
+                None => Replica::new(order.clone(), Guard::Free),
+            };
             replica.follow(order.clone());
             self.replicas.push(replica);
         }
+
+        // The remaining replicas are no longer ordered, so the guest's writes stop waiting for them.
         for mut dropped in before {
             dropped.disconnect();
             dropped.guard = Guard::Free;
@@ -326,27 +346,18 @@ impl<'a> Primary<'a> {
     }
 
     fn publish(&mut self) {
-        let is_mirrored = self.is_mirrored();
-        // The target of a migration seals its copy on purpose, and an abort ends the attempt anyway.
-        let may_reopen = is_mirrored && !self.worker.mailbox.lock().is_migrating;
-        let to_reopen = self.replicas.iter().find(|replica| may_reopen && replica.needs_reopening());
-        let reopening = to_reopen.map(|replica| (replica.order.attempt, CopyReport::Invalidate));
-        let stall_timeout = self.worker.settings().stall_timeout;
-        // Volumes that are damaged have no alternative to the move.
-        let is_intact = self.damage.is_none() && !self.has_disk_fault();
-        // A guarantee that is not stored would not bind the next process.
-        let is_stored = self.stored.as_ref() == Some(&self.state);
-        let report = self.replicas.iter().find_map(|replica| {
-            let guarantee = replica.guard.report(replica.order.copy).filter(|_| is_stored);
-            let overdue = || replica.overdue_seal(stall_timeout).filter(|_| is_intact);
-            guarantee.or_else(|| Some((replica.order.attempt, replica.outcome().or_else(overdue)?)))
-        });
-        let shown_after = stall_timeout + WAIT_SHOWN_AFTER;
+        let reopening = self.reopening_report();
+        let report = self.copy_report();
+
+        let shown_after = self.worker.settings().stall_timeout + WAIT_SHOWN_AFTER;
         let mut stalls = self.replicas.iter().filter_map(|replica| replica.stalled_since);
         let writes_wait = stalls.any(|since| since.elapsed() >= shown_after);
-        // The cluster shows the successor as the standby.
-        let source = self.source.as_ref();
-        let status = self.replicas.last_mut().map(|replica| replica.status(source)).unwrap_or_default();
+
+        // The cluster shows the successor as the standby, so the progress and the error are those of the last replica.
+        let status = match self.replicas.last_mut() {
+            Some(replica) => replica.status(self.source.as_ref()),
+            None => ReplicationStatus::default(),
+        };
         self.worker.publish(ReplicationStatus {
             may_reopen: reopening.is_some(),
             report: reopening.or(report),
@@ -355,6 +366,38 @@ impl<'a> Primary<'a> {
             damage: self.damage.clone().or_else(|| self.unreadable.clone()),
             ..status
         });
+    }
+
+    /// Returns the report for a copy that its standby has sealed although the guest is running and mirrored.
+    fn reopening_report(&self) -> Option<(Attempt, CopyReport)> {
+        // The target of a migration seals its copy on purpose, and an abort ends the attempt anyway.
+        if !self.is_mirrored() || self.worker.mailbox.lock().is_migrating {
+            return None;
+        }
+        let replica = self.replicas.iter().find(|replica| replica.needs_reopening())?;
+        Some((replica.order.attempt, CopyReport::Invalidate))
+    }
+
+    /// Returns the first thing that the cluster has yet to learn about a copy: a guarantee, an outcome or an overdue seal.
+    fn copy_report(&self) -> Option<(Attempt, CopyReport)> {
+        let stall_timeout = self.worker.settings().stall_timeout;
+        let is_intact = self.damage.is_none() && !self.has_disk_fault();
+        let is_stored = self.stored.as_ref() == Some(&self.state);
+
+        for replica in &self.replicas {
+            // A guarantee that is not stored would not bind the next process, so it is not reported yet.
+            if is_stored && let Some(guarantee) = replica.guard.report(replica.order.copy) {
+                return Some(guarantee);
+            }
+            if let Some(outcome) = replica.outcome() {
+                return Some((replica.order.attempt, outcome));
+            }
+            // Damaged volumes have no alternative to the move, so a slow target does not end it.
+            if is_intact && let Some(failure) = replica.overdue_seal(stall_timeout) {
+                return Some((replica.order.attempt, failure));
+            }
+        }
+        None
     }
 }
 

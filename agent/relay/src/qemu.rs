@@ -153,7 +153,8 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
     if monitor.execute("query-version", &json!({}))?["qemu"]["major"].as_u64() < Some(MIN_QEMU_VERSION) {
         return Err(MirrorError::Version);
     }
-    // QEMU may be loading a saved state.
+
+    // QEMU may be loading a saved state, which must finish first.
     wait_until(|| Ok(!Info::query(monitor)?.is_in_progress()))?;
     // Block nodes are inactive until a guest that QEMU loads is resumed.
     let is_inactive = matches!(run_state(monitor)?.as_str(), "inmigrate" | "paused");
@@ -161,6 +162,7 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
         activate_disks(monitor)?;
     }
     detach(monitor)?;
+
     let mut drives = drives::list(monitor, directory)?;
     drives.retain(|drive| !drive.is_read_only && !VolumeDir::is_runtime_disk(&drive.image));
     for Drive { image, format, bytes, .. } in &drives {
@@ -170,6 +172,7 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
             Some(_) => {}
         }
     }
+
     for (number, drive) in drives.iter().enumerate() {
         let name = format!("{NAME_PREFIX}{number}");
         let target = json!({
@@ -186,6 +189,7 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
         });
         monitor.execute("blockdev-mirror", &job)?;
     }
+
     wait_until(|| Ok(count_mirrors(monitor)? == drives.len()))?;
     Ok(drives.into_iter().map(|drive| drive.image).collect())
 }

@@ -106,6 +106,7 @@ impl Relay {
     pub fn run(&self, control: &UnixListener) -> io::Result<()> {
         let shared = &self.0;
         control.set_nonblocking(true)?;
+
         let mut busy_at = Instant::now();
         let mut loaded_at = None::<Instant>;
         while !shared.mailbox.lock().is_stopping {
@@ -113,46 +114,74 @@ impl Relay {
                 shared.load_orders();
                 loaded_at = Some(Instant::now());
             }
+
             let listener = lock(&shared.listener).clone();
-            while let Ok((client, _)) = control.accept() {
-                shared.spawn(|shared| &shared.clients, move |shared| shared.serve_client(client));
-            }
-            while let Some((socket, _)) = listener.as_ref().and_then(|listener| listener.accept().ok()) {
-                if shared.handshakes.load(Ordering::Relaxed) < MAX_HANDSHAKES {
-                    shared.spawn(|shared| &shared.handshakes, move |shared| shared.serve_peer(socket));
-                }
-            }
-            let has_workers = !lock(&shared.workers).is_empty();
-            if shared.clients.load(Ordering::Relaxed) > 0 || has_workers || !lock(&shared.migrators).is_empty() {
+            shared.accept_connections(control, listener.as_deref());
+
+            if shared.is_busy() {
                 busy_at = Instant::now();
             } else if busy_at.elapsed() >= shared.idle_timeout() {
                 break;
             }
+
             let sockets = [Some(control.as_fd()), listener.as_deref().map(TcpListener::as_fd)].into_iter().flatten();
-            if shared.mailbox.wait(sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)), TICK) {
+            let is_woken =
+                shared.mailbox.wait(sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)), TICK);
+            if is_woken {
                 loaded_at = None;
             }
         }
+
         self.stop();
-        let workers = std::mem::take(&mut *lock(&shared.workers));
-        let migrators = std::mem::take(&mut *lock(&shared.migrators));
-        shared.set_listening(false);
+        shared.shut_down();
+        Ok(())
+    }
+}
+
+impl Shared {
+    /// Accepts all waiting connections. One from another host is dropped if too many handshakes are in progress.
+    fn accept_connections(self: &Arc<Self>, control: &UnixListener, listener: Option<&TcpListener>) {
+        while let Ok((client, _)) = control.accept() {
+            self.spawn(|shared| &shared.clients, move |shared| shared.serve_client(client));
+        }
+
+        let Some(listener) = listener else { return };
+        while let Ok((socket, _)) = listener.accept() {
+            if self.handshakes.load(Ordering::Relaxed) < MAX_HANDSHAKES {
+                self.spawn(|shared| &shared.handshakes, move |shared| shared.serve_peer(socket));
+            }
+        }
+    }
+
+    /// Returns whether a client is connected, or an instance has a thread.
+    fn is_busy(&self) -> bool {
+        let has_workers = !lock(&self.workers).is_empty();
+        self.clients.load(Ordering::Relaxed) > 0 || has_workers || !lock(&self.migrators).is_empty()
+    }
+
+    /// Stops the instances' threads, waits for them to exit, and then disconnects the agents.
+    fn shut_down(&self) {
+        let workers = std::mem::take(&mut *lock(&self.workers));
+        let migrators = std::mem::take(&mut *lock(&self.migrators));
+        self.set_listening(false);
+
         for (mailbox, _) in migrators.values() {
             mailbox.deliver(|inbox| inbox.is_stopping = true);
         }
         for (mailbox, _) in workers.values() {
             mailbox.deliver(|inbox| inbox.is_stopping = true);
         }
+
         let migrators = migrators.into_values().map(|(_, thread)| thread);
         for thread in workers.into_values().map(|(_, thread)| thread).chain(migrators) {
             thread.join().expect("a worker does not panic");
         }
-        lock(&shared.watchers).drain(..).for_each(|watcher| drop(watcher.shutdown(std::net::Shutdown::Both)));
-        Ok(())
-    }
-}
 
-impl Shared {
+        for watcher in lock(&self.watchers).drain(..) {
+            _ = watcher.shutdown(std::net::Shutdown::Both);
+        }
+    }
+
     /// Serves a connection on a thread of its own, which `counter` counts.
     fn spawn(
         self: &Arc<Self>,
@@ -171,7 +200,11 @@ impl Shared {
 
     fn set_listening(&self, is_wanted: bool) {
         let mut listener = lock(&self.listener);
-        *listener = is_wanted.then(|| listener.take().or_else(|| self.listen().map(Arc::new))).flatten();
+        if !is_wanted {
+            *listener = None;
+        } else if listener.is_none() {
+            *listener = self.listen().map(Arc::new);
+        }
     }
 
     fn listen(&self) -> Option<TcpListener> {
@@ -197,19 +230,25 @@ impl Shared {
                 return self.set_listening(!workers.is_empty());
             }
         };
-        // A source connects as soon as the target's thread has reported that it is ready.
+
+        // A source connects as soon as the target's thread has reported that it is ready, so the port is opened before
+        // that thread gets its order.
         self.set_listening(
             orders.values().any(|order| matches!(order, Order::Standby(_)))
                 || migrations.values().any(|order| matches!(order.step, Step::Receive { .. })),
         );
         self.order_migrations(&migrations);
+
         let known = orders.keys().chain(workers.keys()).cloned();
         let all: BTreeSet<_> = known.chain(run_dir.relay_primaries()).chain(volumes.standby_copies()).collect();
         for instance in all {
             let order = orders.get(&instance).cloned();
             let is_migrating =
                 migrations.get(&instance).is_some_and(|order| matches!(order.step, Step::Send { .. } | Step::Release));
-            workers.get(&instance).iter().for_each(|(mailbox, _)| mailbox.lock().is_migrating = is_migrating);
+            if let Some((mailbox, _)) = workers.get(&instance) {
+                mailbox.lock().is_migrating = is_migrating;
+            }
+
             match workers.get(&instance) {
                 Some((mailbox, _)) if mailbox.lock().order == order => {}
                 Some((mailbox, _)) => mailbox.deliver(|inbox| inbox.order = order),
@@ -305,14 +344,17 @@ impl Shared {
 
     fn serve_client(self: &Arc<Self>, client: UnixStream) -> io::Result<()> {
         let request = serde_json::from_str(&input::read_line(BufReader::new(&client), limits::MESSAGE)?)?;
-        // The client has seen the current orders.
+
+        // The client has seen the current orders, so load them before handling its request.
         self.load_orders();
         self.mailbox.deliver(|_| {});
+
         let (Request::Diverge(instance) | Request::Start(instance) | Request::Verify(instance)) = &request else {
             self.watch(&Arc::new(client));
             return Ok(());
         };
-        // A client must not block an instance's thread.
+
+        // An instance's thread takes over the socket, and a client must not be able to block that thread.
         client.set_nonblocking(true)?;
         let mailbox =
             self.mailbox_of(instance).filter(|mailbox| matches!(mailbox.lock().order, Some(Order::Primary(_))));

@@ -78,6 +78,7 @@ impl Standby {
                 worker.mailbox.wait([], HANDOVER_TICK);
                 continue;
             }
+
             let (incoming, sealing) = {
                 let mut inbox = worker.mailbox.lock();
                 if !matches!(&inbox.order, Some(Order::Standby(current)) if *current == order) {
@@ -85,6 +86,7 @@ impl Standby {
                 }
                 (inbox.incoming.take(), inbox.sealing.take())
             };
+
             if self.session.as_ref().is_some_and(|session| session.attempt != order.attempt) {
                 self.close();
             }
@@ -92,7 +94,10 @@ impl Standby {
                 self.close();
                 self.copy.forget(worker);
             }
-            // The target of a migration writes to the sealed copy.
+
+            // The target of a migration writes to the sealed copy. So a lent copy is taken back only once that
+            // hypervisor has exited or another attempt connects, and edits are looked for only while no hypervisor
+            // runs.
             let is_idle = worker.activity() == Activity::Idle;
             let is_superseded = incoming.as_ref().is_some_and(|new| new.hello.attempt != self.copy.record().attempt);
             if self.copy.stored().is_lent && (is_idle || is_superseded) {
@@ -102,71 +107,112 @@ impl Standby {
             if is_idle {
                 self.edits.look(&self.copy);
             }
-            let may_change_images = !is_idle || incoming.is_some();
-            let is_needed = incoming.is_some()
-                || sealing.is_some()
-                || self.copy.record().content == Content::Sealed
-                || self.copy.record().step(&order) == Some(StandbyStep::Seal);
-            if self.edits.has_settled() || self.edits.is_found() && is_needed {
-                self.close();
-                self.copy.set_aside_edited(worker)?;
-                self.edits.accept(&self.copy);
-            }
+            let has_request = incoming.is_some() || sealing.is_some();
+            self.set_aside_if_edited(worker, &order, has_request)?;
+
             let is_ready = self.copy.take_base(worker, &order)?;
-            if order.mode != CopyMode::Move && self.copy.stored().is_temporary {
-                // A move's copy becomes a replica when replication is switched on, or when its primary is lost.
-                self.copy.update(|stored| stored.is_temporary = false)?;
-            }
-            if self.copy.record().step(&order) == Some(StandbyStep::Reopen) {
-                self.copy.update(|stored| stored.record.reopen(order.attempt))?;
-            }
+            self.follow_order(&order)?;
+
+            let may_change_images = !is_idle || incoming.is_some();
             if let Some(incoming) = incoming {
                 self.admit(worker, &order, incoming, is_ready);
             }
-            if let Some((attempt, result)) =
-                sealing.filter(|(attempt, _)| self.copy.record().may_seal(&order, *attempt))
+            if let Some((attempt, result)) = sealing
+                && self.copy.record().may_seal(&order, attempt)
             {
                 let sealed = self.seal_for_migration(attempt);
                 worker.replace_handoff(self.copy.handoff());
                 _ = result.send(sealed);
             }
-            if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
-                self.close();
-            }
-            // Closing may have revealed a write error.
-            if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
-                let marked = self.copy.update(|stored| stored.is_accepted = order.copy == CopyState::Restoring);
-                self.error = marked.and_then(|()| self.copy.seal(order.attempt)).err().map(|error| error_chain(&error));
-                // A handoff changes the times of the images.
-                let name = self.copy.closed_as();
-                worker.replace_handoff(self.copy.handoff());
-                self.copy.close_as(name);
-            }
+            self.seal_if_due(worker, &order);
+
             // Accepting after any other pass would hide an edit that is made during the pass.
             if may_change_images || self.edits.is_of_another_record(&self.copy) {
                 self.edits.accept(&self.copy);
             }
-            let report = match self.copy.record().step(&order) {
-                // A migration's source can vouch for its volumes once its hypervisor has exited.
-                Some(StandbyStep::Report(report)) if is_ready => Some((order.attempt, report)),
-                _ => None,
-            };
-            let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
-            let is_unclean = self.copy.record().unclean_at.is_some();
-            worker.publish(ReplicationStatus { report, error, is_unclean, ..ReplicationStatus::default() });
+            self.publish(worker, &order, is_ready);
             if self.session.is_none() {
-                let closed = self.copy.closed.clone();
-                // A full disk leaves an edit during a downtime to the comparisons.
-                _ = self.copy.update(|stored| {
-                    stored.modified_at = self.edits.own();
-                    stored.closed = closed;
-                });
+                self.record_closed_state();
             }
+
             self.exchange(worker);
             if std::mem::take(&mut self.copy.is_written) {
                 self.edits.accept(&self.copy);
             }
         }
+    }
+
+    /// Gives up a copy that someone else has written to, once the edit has settled or as soon as the copy is needed.
+    fn set_aside_if_edited(
+        &mut self,
+        worker: &Worker,
+        order: &StandbyOrder,
+        has_request: bool,
+    ) -> Result<(), CopyError> {
+        let record = self.copy.record();
+        let is_needed =
+            has_request || record.content == Content::Sealed || record.step(order) == Some(StandbyStep::Seal);
+        if self.edits.has_settled() || (self.edits.is_found() && is_needed) {
+            self.close();
+            self.copy.set_aside_edited(worker)?;
+            self.edits.accept(&self.copy);
+        }
+        Ok(())
+    }
+
+    /// Makes the copy permanent, and reopens it, if `order` requires that.
+    fn follow_order(&mut self, order: &StandbyOrder) -> Result<(), CopyError> {
+        if order.mode != CopyMode::Move && self.copy.stored().is_temporary {
+            // A move's copy becomes a replica when replication is switched on, or when its primary is lost.
+            self.copy.update(|stored| stored.is_temporary = false)?;
+        }
+        if self.copy.record().step(order) == Some(StandbyStep::Reopen) {
+            self.copy.update(|stored| stored.record.reopen(order.attempt))?;
+        }
+        Ok(())
+    }
+
+    /// Ends the session and seals the copy, if that is the next step under `order`.
+    fn seal_if_due(&mut self, worker: &Worker, order: &StandbyOrder) {
+        if self.copy.record().step(order) != Some(StandbyStep::Seal) {
+            return;
+        }
+        self.close();
+        // Closing may have revealed a write error, which changes the next step.
+        if self.copy.record().step(order) != Some(StandbyStep::Seal) {
+            return;
+        }
+
+        let marked = self.copy.update(|stored| stored.is_accepted = order.copy == CopyState::Restoring);
+        let sealed = marked.and_then(|()| self.copy.seal(order.attempt));
+        self.error = sealed.err().map(|error| error_chain(&error));
+
+        // A handoff changes the times of the images, so the closed state is described again under the same name.
+        let name = self.copy.closed_as();
+        worker.replace_handoff(self.copy.handoff());
+        self.copy.close_as(name);
+    }
+
+    /// Publishes the copy's status. It has no report unless `is_ready`, the result of [`Copy::take_base`].
+    fn publish(&self, worker: &mut Worker, order: &StandbyOrder, is_ready: bool) {
+        let report = match self.copy.record().step(order) {
+            // A migration's source can vouch for its volumes only once its hypervisor has exited.
+            Some(StandbyStep::Report(report)) if is_ready => Some((order.attempt, report)),
+            _ => None,
+        };
+        let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
+        let is_unclean = self.copy.record().unclean_at.is_some();
+        worker.publish(ReplicationStatus { report, error, is_unclean, ..ReplicationStatus::default() });
+    }
+
+    /// Records how the relay has left a copy that has no session, so that an edit during a downtime is noticed.
+    fn record_closed_state(&mut self) {
+        let closed = self.copy.closed.clone();
+        // If the disk is full, such an edit is left to the comparisons.
+        _ = self.copy.update(|stored| {
+            stored.modified_at = self.edits.own();
+            stored.closed = closed;
+        });
     }
 
     /// Seals the copy, and keeps the session: a primary that has lost it would end the attempt before the handover.
@@ -181,18 +227,22 @@ impl Standby {
             worker.mailbox.wait([], TICK);
             return;
         };
+
         let before = self.copy.record();
         let began = Instant::now();
         while self.copy.record() == before && began.elapsed() < TICK {
             let is_writing = self.copy.is_written;
             let waiting_since = Instant::now();
             let is_woken = worker.mailbox.wait([session.poll_fd()], if is_writing { WRITE_PAUSE } else { TICK });
+
+            // After a pause, the changes so far are the relay's own, and any later one is someone else's.
             if is_writing && waiting_since.elapsed() >= WRITE_PAUSE {
                 self.copy.is_written = false;
                 self.edits.accept(&self.copy);
             } else if !is_writing && before.content == Content::Complete {
                 self.edits.look(&self.copy);
             }
+
             match session.serve(&mut self.copy) {
                 Ok(()) if is_woken => return,
                 Ok(()) => {}
@@ -233,7 +283,9 @@ impl Standby {
     fn close(&mut self) {
         let Some(session) = self.session.take() else { return };
         match session.close(&mut self.copy) {
-            Ok(name) => self.copy.close_as(name.filter(|_| !self.edits.is_found())),
+            // An edited copy is no longer as the session has left it, so its state gets no name.
+            Ok(_) if self.edits.is_found() => self.copy.close_as(None),
+            Ok(name) => self.copy.close_as(name),
             Err(error) => self.error = Some(error_chain(&error)),
         }
     }

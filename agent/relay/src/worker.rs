@@ -56,7 +56,7 @@ impl Worker {
 
     /// Runs until the instance has no order and has left nothing behind, or the relay stops.
     pub fn run(mut self) {
-        let mut installing_since = None;
+        let mut installing_since = None::<Instant>;
         while !self.mailbox.lock().is_stopping {
             let order = self.mailbox.lock().order.clone();
             // The mirrors of an earlier order may still be attached.
@@ -72,12 +72,19 @@ impl Worker {
                 None => Copy::discard(&self).map(|()| Some(None)),
             };
             self.refuse_clients();
+
             let is_installing = matches!(order, Some(Order::Install { .. }));
-            installing_since = is_installing.then(|| installing_since.unwrap_or_else(Instant::now));
+            if !is_installing {
+                installing_since = None;
+            } else if installing_since.is_none() {
+                installing_since = Some(Instant::now());
+            }
             // Nothing serves the mirrors of a guest that has arrived until the primary's role begins.
             let writes_wait = installing_since.is_some_and(|since| since.elapsed() >= self.settings().stall_timeout)
                 && lock(&self.shared.arrivals).contains_key(&self.instance);
+
             match result {
+                // A primary or a standby has published its own status, and the next order is due at once.
                 Ok(None) => continue,
                 Ok(Some(_)) if order.is_none() => {
                     self.remove_status();
@@ -90,6 +97,7 @@ impl Worker {
                 }
                 Err(error) => self.publish(ReplicationStatus { writes_wait, ..failure(order.as_ref(), &error) }),
             }
+
             if self.mailbox.lock().order == order {
                 self.mailbox.wait([], RETRY_DELAY);
             }
@@ -135,8 +143,10 @@ impl Worker {
     fn remove(&self, since: Generation) -> Result<(), CopyError> {
         Copy::discard(self)?;
         self.replace_handoff(None);
+
         let volumes = &self.settings().volumes;
-        if let Some(note) = volumes.copied_files(&self.instance, since).filter(|_| self.activity() == Activity::Idle)
+        if let Some(note) = volumes.copied_files(&self.instance, since)
+            && self.activity() == Activity::Idle
             && !volumes.set_aside_if_damaged(&self.instance, &note)?
         {
             volumes.remove_superseded(&self.instance, &note, None).map_err(CopyError::Remove)?;

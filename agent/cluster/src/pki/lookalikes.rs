@@ -33,24 +33,35 @@ pub(super) fn lookalikes(own: &[u8]) -> Vec<(Vec<u8>, InvisibleDifference)> {
     let unmarked = decoded.as_deref().or_else(|| own.strip_prefix(BOM));
     let has_bom = unmarked.is_some();
     let text = unmarked.unwrap_or(own);
-    let trimmed = text.trim_ascii();
-    let without = |is_dropped: fn(&u8) -> bool| trimmed.iter().copied().filter(|byte| !is_dropped(byte)).collect();
-    let one_line: Vec<u8> = without(u8::is_ascii_whitespace);
-    let unix_lines: Vec<u8> = without(|byte| *byte == b'\r');
-    let dos_lines = unix_lines.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
-    let padded = BLANKS.iter().flat_map(|before| BLANKS.iter().map(move |after| [*before, trimmed, *after].concat()));
+
+    // The other file may have any of the variants, with or without a byte-order mark.
     let mut found = Vec::new();
-    for other in [text.to_vec(), one_line, unix_lines, dos_lines].into_iter().chain(padded) {
-        let blanks = other != text;
-        let is_local = other.len() <= text.len();
-        found.push((
-            [BOM, &other].concat(),
-            InvisibleDifference { bom: !has_bom, blanks, is_local: is_local && has_bom },
-        ));
-        found.push((other, InvisibleDifference { bom: has_bom, blanks, is_local }));
+    for variant in whitespace_variants(text) {
+        let blanks = variant != text;
+        let is_local = variant.len() <= text.len();
+        let with_bom = [BOM, &variant].concat();
+        found.push((with_bom, InvisibleDifference { bom: !has_bom, blanks, is_local: is_local && has_bom }));
+        found.push((variant, InvisibleDifference { bom: has_bom, blanks, is_local }));
     }
+
     found.retain(|(other, _)| other != own);
     found
+}
+
+/// Returns `text` as it is, without any whitespace, with either kind of line ending, and between any two [`BLANKS`].
+fn whitespace_variants(text: &[u8]) -> Vec<Vec<u8>> {
+    let trimmed = text.trim_ascii();
+    let one_line: Vec<u8> = trimmed.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+    let unix_lines: Vec<u8> = trimmed.iter().copied().filter(|byte| *byte != b'\r').collect();
+    let dos_lines = unix_lines.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
+
+    let mut variants = vec![text.to_vec(), one_line, unix_lines, dos_lines];
+    for before in BLANKS {
+        for after in BLANKS {
+            variants.push([before, trimmed, after].concat());
+        }
+    }
+    variants
 }
 
 /// Converts a file that starts with a UTF-16 byte-order mark, as Windows PowerShell writes it.

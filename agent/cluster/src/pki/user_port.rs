@@ -67,19 +67,37 @@ pub fn from_pem_files(
     certificate: &Path,
     key: &Path,
 ) -> Result<(Arc<ServerConfig>, Option<Timestamp>), WebCertificateError> {
-    let unread = |path: &Path, source| WebCertificateError::Read { path: path.to_owned(), source };
-    let read = |path| input::read_file(path, limits::PEM_FILE).map_err(pem::Error::Io);
-    let chain = read(certificate).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>());
-    let chain = chain.map_err(|source| unread(certificate, source))?;
-    let expires = chain
-        .first()
-        .and_then(|own| validity(own).ok())
-        .map(|(_, until)| Timestamp(until.as_secs().saturating_mul(1000)));
-    let private_key = read(key).and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
-    let config = without_client_auth(chain, private_key.map_err(|source| unread(key, source))?);
-    let unfit =
-        |source| WebCertificateError::KeyMismatch { certificate: certificate.to_owned(), key: key.to_owned(), source };
-    Ok((config.map_err(unfit)?, expires))
+    let chain =
+        read_chain(certificate).map_err(|source| WebCertificateError::Read { path: certificate.to_owned(), source })?;
+    let private_key =
+        read_private_key(key).map_err(|source| WebCertificateError::Read { path: key.to_owned(), source })?;
+
+    let expires = if let Some(leaf) = chain.first()
+        && let Ok((_, until)) = validity(leaf)
+    {
+        Some(Timestamp(until.as_secs().saturating_mul(1000)))
+    } else {
+        None
+    };
+
+    let config = without_client_auth(chain, private_key).map_err(|source| WebCertificateError::KeyMismatch {
+        certificate: certificate.to_owned(),
+        key: key.to_owned(),
+        source,
+    })?;
+    Ok((config, expires))
+}
+
+/// Reads all certificates in a PEM file.
+fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+    let pem = input::read_file(path, limits::PEM_FILE).map_err(pem::Error::Io)?;
+    CertificateDer::pem_slice_iter(&pem).collect()
+}
+
+/// Reads the first private key in a PEM file.
+fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, pem::Error> {
+    let pem = input::read_file(path, limits::PEM_FILE).map_err(pem::Error::Io)?;
+    PrivateKeyDer::from_pem_slice(&pem)
 }
 
 fn without_client_auth(

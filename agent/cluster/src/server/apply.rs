@@ -104,7 +104,9 @@ impl Server {
         self.request_read_index();
         self.apply(Vec::new())?;
         self.reads.serve_barriers(self.applied);
+
         loop {
+            // A snapshot replaces the state, the WAL and the store, so it waits until all three are idle.
             if let Some(install) = self.installing.take() {
                 if !self.apply_queue.is_idle() || !self.wal_writer.is_idle() || !self.checkpointer.is_idle() {
                     self.begin_checkpoint();
@@ -114,14 +116,19 @@ impl Server {
                 }
                 self.install(install)?;
             }
+
             while let Some(batch) = self.driver.next_batch() {
                 self.send(batch.send);
                 self.publish_leader();
                 if let Some(soft) = batch.soft {
                     self.on_soft_state(soft);
                 }
-                batch.write.into_iter().for_each(|write| self.wal_writer.add(write));
+
+                if let Some(write) = batch.write {
+                    self.wal_writer.add(write);
+                }
                 self.apply(batch.committed)?;
+
                 for (read, index) in batch.reads {
                     for heartbeats in self.reads.confirm(read, index) {
                         self.grant_leases(heartbeats);
@@ -129,6 +136,7 @@ impl Server {
                 }
                 self.reads.serve_barriers(self.applied);
                 self.request_read_index();
+
                 if batch.install.is_some() {
                     self.installing = batch.install;
                     // The snapshot already contains the effects of these entries.
@@ -136,6 +144,7 @@ impl Server {
                     break;
                 }
             }
+
             self.wal_writer.write();
             if self.installing.is_none() {
                 return Ok(());
@@ -191,23 +200,26 @@ impl Server {
         &mut self,
         mut view: RwLockWriteGuard<'_, LocalView>,
         changed: BatchEffects,
-        servers: &Membership,
+        servers_before: &Membership,
     ) {
         let Some(last) = changed.last else { return };
+
         self.set_applied(last);
         view.status.applied = last.index;
-        let servers = Some(self.driver.membership()).filter(|now| now != servers);
-        let is_changed = servers.is_some() || changed.anything;
-        if let Some(servers) = servers {
+        let servers = self.driver.membership();
+        let has_new_servers = servers != *servers_before;
+        if has_new_servers {
             view.status.set_servers(servers);
         }
         drop(view);
+
         self.driver.applied(self.applied);
         if changed.members || changed.servers.is_some() {
             // Persist the commit index, or a restart would use the old voters.
             let record = self.driver.record_commit();
             self.wal_writer.add(record);
         }
+
         if changed.members {
             self.fit_timeouts_to_leases();
             self.lead.next_membership_tick = self.ticks;
@@ -219,11 +231,13 @@ impl Server {
         if changed.assignment {
             self.notifications.assignment.send_modify(|revision| *revision += 1);
         }
+
         self.lead.in_flight.settle(self.applied);
-        if is_changed {
+        if has_new_servers || changed.anything {
             self.lead.dirty = true;
             self.notify_changed();
         }
+
         self.checkpointer.add(changed.rows);
         for (waiting, outcome, answer) in changed.decided {
             match outcome {
@@ -242,17 +256,20 @@ impl Server {
     ) -> Result<Option<Committed>, NodeError> {
         let index = entry.position.index;
         let done = CommandResponse { index, reply: Reply::Done };
+
         let answer = match &entry.content {
             Content::Empty => done,
             Content::Command(bytes) => {
                 let Some(command) = background_apply::decode_if_cheap(&view.state, entry.position, bytes)? else {
                     return Ok(Some(entry));
                 };
+
                 let outcome = background_apply::apply_entry(&mut view.state, entry.position, &command);
                 let touches = |table| outcome.changes.iter().any(|change| change.table == table);
                 let is_checked = touches(Table::Check);
                 let needs_validation = is_checked || touches(Table::Cluster) || touches(Table::WorkerStatus);
                 let answer = changed.add_outcome(outcome, self.node_id);
+
                 if needs_validation {
                     self.validate_state(&view.state)?;
                 }
@@ -274,6 +291,7 @@ impl Server {
                 Err(error) => CommandResponse { index, reply: Reply::Refused(blixard_sys::error_chain(&error)) },
             },
         };
+
         self.settle(&entry, &answer, changed);
         Ok(None)
     }

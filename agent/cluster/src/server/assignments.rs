@@ -63,26 +63,30 @@ impl Handle {
         runtime: &tokio::runtime::Handle,
     ) -> Result<AssignmentStream, ProposeError> {
         let serving = self.serving.as_ref().ok_or(ProposeError::NoServer)?;
+
         // Subscribe before reading the state, so that no change is missed.
         let changes = serving.watchers.watch(node);
         self.barrier().await?;
+
         let handle = self.clone();
         let last = None;
         let assignments = stream::unfold((handle, changes, last), move |(handle, mut changes, last)| async move {
             loop {
                 changes.mark_unchanged();
-                let now = handle.read(|state, standing| state.assignment(node, standing.applied)).ok()?;
-                if last.as_ref().is_none_or(|last: &Assignment| !last.has_same_content(&now)) {
-                    return Some((now.encode(), (handle, changes, Some(now))));
+                let current = handle.read(|state, status| state.assignment(node, status.applied)).ok()?;
+                if last.as_ref().is_none_or(|last: &Assignment| !last.has_same_content(&current)) {
+                    return Some((current.encode(), (handle, changes, Some(current))));
                 }
+
                 tokio::select! {
-                    news = changes.changed() => news.ok()?,
+                    result = changes.changed() => result.ok()?,
                     // This server receives no updates, and another server may be more current.
                     () = wait_leaderless(handle.leaders.clone(), LEADERLESS_TIMEOUT) => return None,
                     () = handle.wait_for_stalled_disk() => return None,
                 }
             }
         });
+
         let (sender, mut to_send) = mpsc::channel(1);
         runtime.spawn(forward_assignments(assignments, sender));
         Ok(stream::poll_fn(move |context| to_send.poll_recv(context)).boxed())

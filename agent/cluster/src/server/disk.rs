@@ -97,7 +97,9 @@ impl WalWriter {
 
     /// Hands the queued writes to the WAL thread, unless it is busy.
     pub(super) fn write(&mut self) {
-        if let Some(wal) = self.wal.take_if(|_| !self.queue.is_empty()) {
+        if !self.queue.is_empty()
+            && let Some(wal) = self.wal.take()
+        {
             let writes = std::mem::take(&mut self.queue);
             let release_before = std::mem::take(&mut self.release_before);
             self.thread.send(WalJob { wal, writes, release_before }).expect("the WAL thread is running");

@@ -63,6 +63,7 @@ pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartb
     let mut calls = JoinSet::new();
     let mut last_leader = None;
     let mut report_at = Instant::now();
+
     loop {
         tokio::select! {
             received = waiting.recv_many(&mut batch, MAX_BATCH) => if received == 0 { return },
@@ -75,14 +76,17 @@ pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartb
                 report_at = Instant::now() + AGENT_REPORT_INTERVAL;
             }
         }
+
         // Skip callers that have given up; they send a new heartbeat.
         batch.retain(|queued| queued.answer.as_ref().is_none_or(|answer| !answer.is_closed()));
         if batch.is_empty() {
             continue;
         }
+
         // A server forgets its leader after a second without Raft messages, but may still reach it with this call.
         last_leader = handle.leader().or(last_leader);
         calls.spawn(handle.clone().forward_batch(last_leader, std::mem::take(&mut batch)));
+
         let all_completed = async { while calls.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(MAX_BATCH_DELAY, all_completed).await;
     }
@@ -101,14 +105,16 @@ impl Handle {
 
     /// Queues a worker's heartbeat for the leader. Returns the current leader and servers.
     pub fn on_worker_heartbeat(&self, node: NodeId, agent: AgentInfo) -> Beat {
-        // The worker sends another heartbeat.
+        // A heartbeat that cannot be queued is dropped, because the worker sends another.
         let _ = self.queue(QueuedHeartbeat { heartbeat: Heartbeat { node, epoch: None, agent }, answer: None });
-        // Report the leader only if the last batch reached it: an unreachable leader is of no use to the worker.
+
         let reaches_leader =
             self.serving.as_ref().is_some_and(|serving| serving.reaches_leader.load(Ordering::Relaxed));
         let servers = self.directory.borrow().only_servers();
         let applied = self.read(|_, status| status.applied).unwrap_or_default();
-        Beat { leader: self.leader().filter(|_| reaches_leader), servers, applied }
+        // Report the leader only if the last batch reached it: an unreachable leader is of no use to the worker.
+        let leader = if reaches_leader { self.leader() } else { None };
+        Beat { leader, servers, applied }
     }
 
     fn queue(&self, queued: QueuedHeartbeat) -> Result<(), LeaseError> {

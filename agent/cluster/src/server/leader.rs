@@ -82,18 +82,22 @@ impl Server {
         if !self.may_decide() || self.driver.transfer().is_some() {
             return;
         }
+
+        // Decide nothing until the earlier decisions are applied, because later ones must see their effects.
         self.lead
             .pending_decisions
             .retain_mut(|decision| matches!(decision.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
         if !self.lead.pending_decisions.is_empty() || self.transfer_after_probe() {
             return;
         }
+
         if self.view.read().state.cluster().is_none() {
             if let Some(bootstrap) = self.bootstrap.clone() {
                 self.propose_decision(bootstrap);
             }
             return;
         }
+
         self.expire_leases();
         if self.ticks >= self.lead.next_liveness_tick {
             self.lead.next_liveness_tick = self.ticks + LIVENESS_INTERVAL_TICKS;
@@ -103,10 +107,12 @@ impl Server {
                 self.propose_decision(decision);
             }
         }
+
         if self.ticks >= self.lead.next_membership_tick {
             self.lead.next_membership_tick = self.ticks + MEMBERSHIP_INTERVAL_TICKS;
             self.change_servers();
         }
+
         self.check_feature_level();
         self.check_followers();
         if self.ticks >= self.lead.next_consistency_tick {
@@ -115,6 +121,7 @@ impl Server {
                 self.propose_decision(Command::CheckState);
             }
         }
+
         if self.awaits_servers() {
             return;
         }
@@ -124,6 +131,7 @@ impl Server {
     /// Runs the scheduler in slices, so that this node stays responsive.
     fn schedule(&mut self) {
         let clock = self.clock();
+
         if self.lead.pass.may_restart() && self.ticks >= self.lead.next_rollout_tick {
             self.lead.next_rollout_tick = self.ticks + ROLLOUT_INTERVAL_TICKS;
             self.reboot_next(clock);
@@ -135,6 +143,7 @@ impl Server {
             self.lead.dirty |= self.lead.pass.has_postponed_move();
         }
         self.lead.dirty |= self.prefetcher.poll(Instant::now());
+
         if self.lead.pass.may_restart() && std::mem::take(&mut self.lead.dirty) {
             self.lead.pass.restart(clock);
             let view = self.view.read();
@@ -142,15 +151,19 @@ impl Server {
                 self.lead.pass.set_jobs(self.handle.job_progress());
             }
         }
+
         self.lead.pass.set_clock(clock);
         let started = Instant::now();
         let mut decisions = Vec::new();
         while decisions.is_empty() && !self.lead.pass.is_finished() && started.elapsed() < SCHEDULE_TIME_SLICE {
             decisions = self.lead.pass.decide(&self.view.read().state, SLICE_BUDGET);
         }
+
+        // A decision that must wait for unapplied entries is dropped, so another pass has to make it again.
         let decided = decisions.len();
         decisions.retain(|decision| !self.lead.in_flight.delays(decision));
         self.lead.dirty |= decisions.len() < decided;
+
         for decision in decisions {
             if !self.waits_for_runner(&decision) {
                 tracing::info!(?decision, "proposing a scheduling decision");
@@ -166,15 +179,16 @@ impl Server {
     /// Takes the next step towards the desired set of servers, and forgets removed nodes that are no longer servers.
     fn change_servers(&mut self) {
         let status = self.driver.status();
-        let (step, gone) = {
+        let (step, removable) = {
             let view = self.view.read();
-            let gone: Vec<_> = membership::removable_nodes(&view.state, &status.membership).collect();
-            let seconds = view.state.settings().replace_servers_after_seconds;
-            let is_lost = |node| self.liveness.is_unreachable_for(node, self.ticks, ticks_of(seconds));
-            let is_lost = |node| node != self.node_id && is_lost(node);
+            let removable: Vec<_> = membership::removable_nodes(&view.state, &status.membership).collect();
+            let lost_after_ticks = ticks_of(view.state.settings().replace_servers_after_seconds);
+            let is_lost =
+                |node| node != self.node_id && self.liveness.is_unreachable_for(node, self.ticks, lost_after_ticks);
             let own = view.status.raft.expect("the leader is a server");
-            (membership::next_step(&view.state, own, &status, is_lost), gone)
+            (membership::next_step(&view.state, own, &status, is_lost), removable)
         };
+
         match step {
             // Raft rejects a change while another is in progress or the learner is lagging. It is retried.
             Some(membership::MembershipStep::Change(change)) => {
@@ -192,7 +206,8 @@ impl Server {
             }
             None => {}
         }
-        for node in gone {
+
+        for node in removable {
             tracing::info!(%node, "deleting the record of a removed host");
             self.propose_decision(Command::ForgetNode { node });
         }
@@ -271,24 +286,41 @@ impl Server {
         if !self.is_leader() {
             return None;
         }
+
         let clock = self.clock();
         let view = self.view.read();
-        let is_reachable =
-            |node| node == self.node_id || self.liveness.is_reachable(node, self.ticks, UNREACHABLE_TICKS);
-        // The replicated state learns of reachability slightly later.
-        let not_dead = |node| Reply::Refusal(Box::new(Refusal::NodeNotDead { node: view.state.node_ref(node) }));
-        let lives = |node| is_reachable(node).then(|| not_dead(node));
         let objection = match *command {
-            Command::ConfirmDead { node, .. } => lives(node),
+            Command::ConfirmDead { node, .. } => self.refuse_if_reachable(&view.state, node),
             Command::RemoveNode { node, dead, .. } => {
-                let is_working = |node| is_reachable(node) && !view.status.lagging.contains(&node);
-                let of_servers = membership::check_removal(&view.state, node, &view.status.voters, is_working);
-                of_servers.map(Reply::Refused).or_else(|| lives(node).filter(|_| dead))
+                let is_working = |node| self.is_reachable(node) && !view.status.lagging.contains(&node);
+                match membership::check_removal(&view.state, node, &view.status.voters, is_working) {
+                    Some(reason) => Some(Reply::Refused(reason)),
+                    None if dead => self.refuse_if_reachable(&view.state, node),
+                    None => None,
+                }
             }
             _ => admission::check_request(&view.state, command, clock).err().map(Box::new).map(Reply::Refusal),
         };
+        if objection.is_some() {
+            return objection;
+        }
+
         // This check must be last: once it passes, the node's lease is no longer renewed.
-        objection.or_else(|| self.grants.rejection_reason(&view.state, command, boot_time::now()).map(Reply::Refused))
+        self.grants.rejection_reason(&view.state, command, boot_time::now()).map(Reply::Refused)
+    }
+
+    /// Refuses to treat `node` as dead while the leader can reach it. The replicated state cannot decide this, because
+    /// it learns of reachability slightly later.
+    fn refuse_if_reachable(&self, state: &state::State, node: NodeId) -> Option<Reply> {
+        if !self.is_reachable(node) {
+            return None;
+        }
+        Some(Reply::Refusal(Box::new(Refusal::NodeNotDead { node: state.node_ref(node) })))
+    }
+
+    /// Returns whether `node` is this leader, or has recently made contact with it.
+    fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.node_id || self.liveness.is_reachable(node, self.ticks, UNREACHABLE_TICKS)
     }
 
     /// Returns whether entries were applied since the last consistency check, other than the check's own.

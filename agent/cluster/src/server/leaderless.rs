@@ -41,9 +41,10 @@ impl Handle {
         if let Some(later) = self.later_epoch() {
             return Some(later.to_string());
         }
+
         let faults = self.transport.faults();
         let hint = self.read(|state, status| {
-            recovery_hint(state, status, &faults).filter(|_| status.is_leaderless_for(OUTAGE_THRESHOLD))
+            if status.is_leaderless_for(OUTAGE_THRESHOLD) { recovery_hint(state, status, &faults) } else { None }
         });
         hint.ok().flatten()
     }
@@ -64,36 +65,39 @@ fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, S
         // A server that has just joined has no data from which to recover a cluster.
         return None;
     }
-    let reason = |node: NodeId| faults.get(&node).filter(|_| node != status.node);
-    let (answer, lost): (Vec<_>, Vec<_>) = servers.iter().partition(|(node, _)| reason(*node).is_none());
-    if answer.len() > status.voters.len() / 2 {
+
+    let mut connected = Vec::new();
+    let mut unreachable = Vec::new();
+    for (node, server) in servers {
+        match faults.get(&node) {
+            Some(fault) if node != status.node => unreachable.push((&server.name, fault)),
+            _ => connected.push(server.name.as_str()),
+        }
+    }
+    if connected.len() > status.voters.len() / 2 {
         return None;
     }
-    if let [(node, server)] = servers.as_slice()
-        && status.voters.len() == 1
+
+    if status.voters.len() == 1
+        && let [(name, fault)] = unreachable.as_slice()
     {
-        let name = &server.name;
         return Some(format!(
-            "the only voting server, {name}, is unreachable ({}); the cluster continues when it returns\n\
+            "the only voting server, {name}, is unreachable ({fault}); the cluster continues when it returns\n\
              hint: start {name}, or repair the network. {name} may still be running its VMs: if it is permanently lost, \
              power it off first, then stop the agent on {} and run `blixard cluster recover` there",
-            reason(*node)?,
             state.name_of(status.node)
         ));
     }
-    let names: Vec<_> = answer.iter().map(|(_, member)| member.name.as_str()).collect();
-    let lost: Vec<_> = lost
-        .iter()
-        .map(|(node, member)| format!("{} ({})", member.name, reason(*node).map_or("unknown", String::as_str)))
-        .collect();
+
+    let unreachable: Vec<_> = unreachable.iter().map(|(name, fault)| format!("{name} ({fault})")).collect();
     Some(format!(
         "no majority of the {} servers is reachable; connected: {}; unreachable: {}\n\
          hint: the cluster continues when a majority returns: start the servers, or repair the network. They may still \
          be running their VMs: if they are permanently lost, power them off first, then stop the agent on a remaining \
          server and run `blixard cluster recover` there",
         status.voters.len(),
-        if names.is_empty() { "none".to_owned() } else { names.join(", ") },
-        lost.join(", ")
+        if connected.is_empty() { "none".to_owned() } else { connected.join(", ") },
+        unreachable.join(", ")
     ))
 }
 

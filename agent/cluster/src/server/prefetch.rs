@@ -89,18 +89,21 @@ impl Server {
         let Some(prefetch) = prefetch::needed_for(&view.state, decision) else { return false };
         let Some(host) = view.state.nodes().get(&prefetch.node).map(|node| node.name.clone()) else { return false };
         drop(view);
+
         if let Some(is_allowed) = self.prefetcher.allows(&prefetch) {
             return !is_allowed;
         }
         if self.prefetcher.is_busy() {
             return true;
         }
+
         let Prefetch { node, runner, .. } = prefetch;
         tracing::info!(%runner, %host, "prefetching the runner on the target host before stopping the instance");
         let fetch = self.prefetcher.fetcher.fetch(&host, &runner);
         let handle = self.handle.clone();
         let (sender, done) = oneshot::channel();
         self.prefetcher.fetches.insert((node, runner), Fetch::Running(done));
+
         tokio::spawn(async move {
             let fetched = tokio::time::timeout(PREFETCH_TIMEOUT, fetch).await;
             if fetched.is_err() {

@@ -83,6 +83,7 @@ impl Handle {
     ) -> Result<CommandResponse, ProposeError> {
         let started = Instant::now();
         let mut deadline = started + PROPOSAL_TIMEOUT;
+
         let mut guard = self.client.begin_request(self.applied.load(Ordering::Relaxed));
         guard.request.action = action.map(Box::new);
         guard.request.trace = trace;
@@ -90,6 +91,7 @@ impl Handle {
         if encoded.len() > command::MAX_BYTES {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
+
         let mut leaders = self.leaders.clone();
         let mut may_be_done = false;
         loop {
@@ -102,6 +104,7 @@ impl Handle {
                 Err(_) if may_be_done => return Err(ProposeError::OutcomeUnknown { seconds }),
                 Err(error) => return Err(error),
             };
+
             match attempt {
                 Ok(CommandResponse { index: NO_ENTRY_INDEX, .. }) if may_be_done => {
                     return Err(ProposeError::OutcomeUnknown { seconds });
@@ -113,6 +116,7 @@ impl Handle {
                 Err(AttemptError::Unknown) => may_be_done = true,
                 Err(AttemptError::NotLeader(_) | AttemptError::Lost) => {}
             }
+
             if Instant::now() >= deadline {
                 let may_be_applying = may_be_done && command.activates_stored_manifest() && leaders.borrow().is_some();
                 if may_be_applying && deadline < started + ACTIVATION_TIMEOUT {
@@ -120,13 +124,12 @@ impl Handle {
                     deadline += PROPOSAL_TIMEOUT;
                     continue;
                 }
-                let unknown = ProposeError::OutcomeUnknown { seconds };
-                return Err(if may_be_done {
-                    unknown
-                } else {
-                    ProposeError::NoLeader { seconds, way_out: self.recovery_hint() }
-                });
+                if may_be_done {
+                    return Err(ProposeError::OutcomeUnknown { seconds });
+                }
+                return Err(ProposeError::NoLeader { seconds, way_out: self.recovery_hint() });
             }
+
             // Wait for a new leader, or give the same one time to learn that it was elected.
             let pause = deadline.min(Instant::now() + Duration::from_millis(50));
             let leader_change = leaders.wait_for(|known| known.is_some() && *known != leader);
@@ -165,6 +168,7 @@ impl Handle {
         let waiting = Waiter { deadline: deadline.into_std(), answer };
         // Only the leader makes decisions: `apply` rejects a decision that has no term.
         let entry = Entry { at: now(), decided_in: None, request, command };
+
         // Checked here, because the event loop must never see an oversized command.
         let is_registered = |node, labels: &_| {
             let read = self.read(|state, _| Some(state.nodes().get(&node)?.info.as_ref()?.labels == *labels));
@@ -179,9 +183,11 @@ impl Handle {
                 Ok(Err(AttemptError::NotLeader(leader)))
             };
         }
+
         let encoded = entry.encode();
         let command = Arc::new(entry.command);
         self.send(Input::Propose(Box::new(Proposal { command: command.clone(), entry: encoded, waiting })))?;
+
         // The loop responds by the deadline. If it has exited, the outcome is unknown.
         let answer = answered.await.unwrap_or(Err(AttemptError::Unknown));
         drop(command);

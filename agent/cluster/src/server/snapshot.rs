@@ -130,6 +130,7 @@ impl Server {
             tracing::warn!(error = blixard_sys::error_chain(&error), "rejected a snapshot");
             return Ok(());
         }
+
         let position = checkpoint.position;
         let fetching = self.snapshots.fetching.as_ref();
         let is_fetching = fetching.is_some_and(|(at, _)| *at == position);
@@ -138,12 +139,13 @@ impl Server {
             return Ok(());
         }
         let directory = self.directory.borrow().clone();
-        let from = directory.node_of(RaftId(message.from));
-        let Some(from) = from else { return Ok(()) };
+        let Some(from) = directory.node_of(RaftId(message.from)) else { return Ok(()) };
+
         if let Some((_, earlier)) = self.snapshots.fetching.take() {
             earlier.abort();
         }
         self.snapshots.fetched = None;
+
         // Create the file here rather than in the task, so that an aborted fetch cannot take over its successor's file.
         let incoming = IncomingSnapshot::begin(self.store_dir.clone(), checkpoint).map_err(NodeError::SpoolSnapshot)?;
         let transport = self.handle.transport.clone();
@@ -189,25 +191,30 @@ impl Server {
         let position = install.checkpoint.position;
         let fetched = self.snapshots.fetched.take().filter(|(at, _)| *at == position);
         let (_, Fetched { incoming, state }) = fetched.expect("Raft accepts only a snapshot that was fetched");
+
         let store = self.checkpointer.store().expect("no checkpoint is in progress");
         store.install(incoming).map_err(NodeError::WriteStore)?;
         let checkpoint = store.checkpoint().clone();
         // The rows are not readable until the next checkpoint, due now, has put them into their tables.
         self.snapshots.latest = None;
         self.checkpointed_at = None;
-        let before = {
+
+        let old_state = {
             let view = &mut *self.view.write();
             view.status.applied = position.index;
             view.status.set_servers(checkpoint.membership.clone());
             std::mem::replace(&mut view.state, state)
         };
-        drop_in_background(before);
+        drop_in_background(old_state);
         self.checkpointer.discard_pending();
         self.set_applied(position);
         for waiting in self.proposals.abandon_up_to(position.index) {
             waiting.fail(AttemptError::Unknown);
         }
+
+        // The WAL restarts only after the store has the snapshot. After a crash in between, startup restarts it.
         self.wal_writer.add(install.installed(&checkpoint));
+
         let view = self.view.clone();
         self.publish_directory(&view.read().state);
         self.fit_timeouts_to_leases();
@@ -237,33 +244,37 @@ async fn fetch(
     position: Position,
 ) -> Result<Fetched, FetchError> {
     let (sender, receiver) = sync_channel(MAX_QUEUED_CHUNKS);
-    let state = tokio::task::spawn_blocking(move || load(&receiver));
+    let loader = tokio::task::spawn_blocking(move || load(&receiver));
+
     let mut attempts = 0;
     loop {
         let error = match transport.snapshot(from, position, incoming.resume_token()).await {
             Ok(mut chunks) => loop {
-                match chunks.next().await {
-                    Ok(chunk) => {
-                        attempts = 0;
-                        let pass = sender.clone();
-                        let put = blocking(move || {
-                            let is_last = incoming.put(&chunk)?;
-                            // The loader stops at rows that it cannot decode, and reports the error itself.
-                            let _ = pass.send(chunk);
-                            Ok((incoming, is_last))
-                        });
-                        let (back, is_last) = put.await.map_err(FetchError::Put)?;
-                        incoming = back;
-                        if is_last {
-                            drop(sender);
-                            return Ok(Fetched { incoming, state: state.await.expect(TASK_COMPLETES)? });
-                        }
-                    }
+                let chunk = match chunks.next().await {
+                    Ok(chunk) => chunk,
                     Err(error) => break error,
+                };
+                attempts = 0;
+
+                let to_loader = sender.clone();
+                let put = blocking(move || {
+                    let is_last = incoming.put(&chunk)?;
+                    // The loader stops at rows that it cannot decode, and reports the error itself.
+                    let _ = to_loader.send(chunk);
+                    Ok((incoming, is_last))
+                });
+                let (spooled, is_last) = put.await.map_err(FetchError::Put)?;
+                incoming = spooled;
+
+                if is_last {
+                    // The loader finishes only once its channel is closed.
+                    drop(sender);
+                    return Ok(Fetched { incoming, state: loader.await.expect(TASK_COMPLETES)? });
                 }
             },
             Err(error) => error,
         };
+
         attempts += 1;
         if attempts >= FETCH_ATTEMPTS || matches!(error, SnapshotError::Gone { .. }) {
             return Err(FetchError::Stream(error));

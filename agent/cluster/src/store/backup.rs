@@ -104,11 +104,13 @@ pub fn read(
         FORMAT => {}
         version => return Err(BackupError::OtherFormat { version }),
     }
+
     let mut digest = Digest::default();
     let (offset, record) = file.record()?;
     let head: BackupHeader = postcard::from_bytes(&record).map_err(|_| BackupError::Newer { offset })?;
     digest.add(&record);
     begin(&head);
+
     let mut rows = 0;
     loop {
         let (offset, record) = file.record()?;
@@ -123,6 +125,8 @@ pub fn read(
             None => {}
         }
     }
+
+    // The digest of all records must be the last thing in the file.
     let (offset, end) = file.record()?;
     if end != encoded(&digest.end()) || file.bytes(1)?.is_some() {
         return Err(BackupError::Damaged { offset });

@@ -132,6 +132,36 @@ impl JoinService {
         self.shared.secrets.as_ref().ok_or_else(without)
     }
 
+    /// Returns the credential that an Admit request proves. The request must come from the host that sent the Hello.
+    fn verify_proof(
+        &self,
+        caller: &Caller,
+        transcript: &Transcript,
+        admit: &AdmitRequest,
+        address: &Address,
+    ) -> Result<Credential, Status> {
+        let AdmitRequest { name, request, proof, declared, .. } = admit;
+        let (credential, what) = if let Some(key) = declared {
+            let key = parse(key)?;
+            let is_proved = transcript.verify_signature(&key, address, request, proof);
+            (is_proved.then_some(Credential::Key(key)), "possession of the declared key")
+        } else {
+            let secret = self.secrets()?.find(|secret| transcript.verify_joiner(secret, address, request, proof));
+            let what = "knowledge of the cluster secret; cluster.secret_file must have the same content on both hosts";
+            (secret.map(|secret| Credential::Secret(secret.id())), what)
+        };
+        if name == transcript.joiner.as_str()
+            && let Some(credential) = credential
+        {
+            return Ok(credential);
+        }
+
+        let remote = caller.remote;
+        let name = &transcript.joiner;
+        self.shared.log_throttle.warn(format_args!("{name} at {remote} did not prove {what}"));
+        Err(Status::permission_denied(format!("{name} did not prove {what}")))
+    }
+
     /// Returns the cluster's decision on a candidate that has presented its credential, and logs it.
     pub(super) async fn decide(&self, candidate: Candidate) -> Reply {
         let name = candidate.name.clone();
@@ -194,40 +224,33 @@ impl Join for JoinService {
     async fn admit(&self, request: Request<AdmitRequest>) -> Result<Response<AdmitReply>, Status> {
         let caller = caller(&request);
         let challenge = caller.challenge.lock().expect("the lock is not poisoned").take();
-        let Some(Challenge { transcript, .. }) = challenge.filter(|c| c.since.elapsed() < CHALLENGE_LIFETIME) else {
-            return Err(Status::failed_precondition("Admit requires a preceding Hello on the same connection"));
+        let transcript = match challenge {
+            Some(Challenge { transcript, since }) if since.elapsed() < CHALLENGE_LIFETIME => transcript,
+            _ => return Err(Status::failed_precondition("Admit requires a preceding Hello on the same connection")),
         };
         self.count_attempt(&caller)?;
+
         let request = request.into_inner();
-        let role = role_of(request.role());
-        let AdmitRequest { name, address, request, proof, understands, was_in, declared, .. } = request;
-        let address: Address = parse(&address)?;
-        let (credential, what) = if let Some(key) = declared {
-            let key = parse(&key)?;
-            let proved = transcript.verify_signature(&key, &address, &request, &proof);
-            (proved.then_some(Credential::Key(key)), "possession of the declared key")
-        } else {
-            let proved = self.secrets()?.find(|secret| transcript.verify_joiner(secret, &address, &request, &proof));
-            let what = "knowledge of the cluster secret; cluster.secret_file must have the same content on both hosts";
-            (proved.map(|secret| Credential::Secret(secret.id())), what)
-        };
-        let Some(credential) = credential.filter(|_| name == transcript.joiner.as_str()) else {
-            let remote = caller.remote;
-            let name = &transcript.joiner;
-            self.shared.log_throttle.warn(format_args!("{name} at {remote} did not prove {what}"));
-            return Err(Status::permission_denied(format!("{name} did not prove {what}")));
-        };
-        // Anyone can generate a key, so the attempt counts until the cluster confirms that the key is declared.
-        let is_unverified = !matches!(credential, Credential::Secret(_));
-        if !is_unverified {
+        let address: Address = parse(&request.address)?;
+        let credential = self.verify_proof(&caller, &transcript, &request, &address)?;
+        let has_secret = matches!(credential, Credential::Secret(_));
+        if has_secret {
             self.refund_attempt(&caller);
         }
-        let previous_epoch = was_in.as_deref().map(parse).transpose()?;
-        let name = transcript.joiner;
-        let supported_level = Level(understands);
-        let candidate = Candidate { name, address, request, supported_level, role, previous_epoch, credential };
+
+        let candidate = Candidate {
+            name: transcript.joiner,
+            address,
+            supported_level: Level(request.understands),
+            role: role_of(request.role()),
+            previous_epoch: request.was_in.as_deref().map(parse).transpose()?,
+            request: request.request,
+            credential,
+        };
         let reply = self.decide(candidate).await;
-        if is_unverified && matches!(reply, Reply::Admitted(_)) {
+
+        // Anyone can generate a key, so the attempt counts until the cluster confirms that the key is declared.
+        if !has_secret && matches!(reply, Reply::Admitted(_)) {
             self.refund_attempt(&caller);
         }
         Ok(Response::new(AdmitReply { result: Some(reply) }))

@@ -17,6 +17,8 @@ use blixard_proto::peer::{AdmitReply, AdmitRequest, Admitted, HelloRequest};
 use blixard_sys::error_chain;
 use futures_util::future::join_all;
 use rustls::ClientConfig;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
 use tonic::transport::Channel;
 
 use super::admission::{ADMIT_TIMEOUT, NONCE_BYTES, Transcript, encode_role, hash_of_names};
@@ -302,20 +304,27 @@ async fn send_hello(
     client: ClientConfig,
 ) -> Result<(HelloSession, Vec<Vec<u8>>), HelloError> {
     let stream = connect::connect(&server.address, Arc::new(client)).await?;
+    match tokio::time::timeout(HELLO_TIMEOUT, exchange_hello(stream, server, own)).await {
+        Ok(result) => result,
+        Err(_) => Err(HelloError::TimedOut { server: server.clone() }),
+    }
+}
+
+/// Performs the Hello exchange on an open connection. The transcript includes the certificate of that connection.
+async fn exchange_hello(
+    stream: TlsStream<TcpStream>,
+    server: &Server,
+    own: &NodeName,
+) -> Result<(HelloSession, Vec<Vec<u8>>), HelloError> {
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let leaf = Hash::of(certificates.first().map_or(&[][..], |certificate| certificate));
-    let call_failed = |reason| HelloError::Call { server: server.clone(), reason };
 
-    let hello = async {
-        let (channel, tasks) = connect::channel_over(stream).await.map_err(|error| call_failed(error_chain(&error)))?;
-        let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
-        let nonce = random::<NONCE_BYTES>().to_vec();
-        let request = HelloRequest { nonce: nonce.clone(), name: own.to_string() };
-        let reply = client.hello(request).await.map_err(|status| call_failed(describe(&status)))?;
-        Ok::<_, HelloError>((client, tasks, nonce, reply.into_inner()))
-    };
-    let timed_out = |_| HelloError::TimedOut { server: server.clone() };
-    let (client, tasks, nonce, reply) = tokio::time::timeout(HELLO_TIMEOUT, hello).await.map_err(timed_out)??;
+    let call_failed = |reason| HelloError::Call { server: server.clone(), reason };
+    let (channel, tasks) = connect::channel_over(stream).await.map_err(|error| call_failed(error_chain(&error)))?;
+    let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
+    let nonce = random::<NONCE_BYTES>().to_vec();
+    let request = HelloRequest { nonce: nonce.clone(), name: own.to_string() };
+    let reply = client.hello(request).await.map_err(|status| call_failed(describe(&status)))?.into_inner();
 
     let invalid_response =
         |what: InvalidValue| HelloError::InvalidResponse { server: server.clone(), what: what.to_string() };

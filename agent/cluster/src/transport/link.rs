@@ -169,6 +169,7 @@ pub async fn follow_directory(shared: Arc<Shared>) {
     let mut trusted = Vec::new();
     let mut unused = tokio::time::interval(IDLE_TIMEOUT);
     let mut grace_ends = None;
+
     loop {
         let members = directory.borrow_and_update().clone();
         let own = identity.borrow_and_update().clone();
@@ -185,6 +186,7 @@ pub async fn follow_directory(shared: Arc<Shared>) {
             });
             shared.side_channels.retain(|node, member| !dropped_ca && members.get(node) == Some(member));
         }
+
         // At shutdown both senders may be dropped, and this task is about to be cancelled.
         tokio::select! {
             changed = directory.changed() => if changed.is_err() { return },
@@ -209,8 +211,12 @@ impl Table {
     fn link_to(&self, server: RaftId) -> Option<&Link> {
         let node = self.nodes.get(&server)?;
         let link = self.links.get(node)?;
-        let retired = self.retired.get(node).filter(|_| !link.state.connected.load(Ordering::Relaxed));
-        Some(retired.unwrap_or(link))
+
+        // After a CA rotation, the retired link carries the messages until its replacement has connected.
+        match self.retired.get(node) {
+            Some(retired) if !link.state.connected.load(Ordering::Relaxed) => Some(retired),
+            _ => Some(link),
+        }
     }
 
     fn match_members(&mut self, members: &MemberDirectory, own: &Arc<NodeIdentity>, shared: &Arc<Shared>) {
@@ -230,6 +236,7 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
     let state = Arc::new(LinkState::default());
     state.fault.send_replace(Some("not connected yet".to_owned()));
     let (alive, mut gone) = watch::channel(());
+
     let reached = {
         let name = member.name.clone();
         let state = state.clone();
@@ -242,6 +249,7 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
     };
     let channel = lazy_channel(node, &member, reached, shared, gone.clone());
     let (queue, waiting) = mpsc::channel(QUEUE_MESSAGES);
+
     // Every server sends Raft messages, even if it is still replaying its log and its state does not list it as a
     // server yet.
     if let Some(raft) = shared.raft() {
@@ -266,6 +274,7 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
             }
         });
     }
+
     Link { member, queue, channel, state, _alive: alive }
 }
 
@@ -360,6 +369,7 @@ impl RaftSender {
                 RaftStreamEnd::Failed(reason) => reason,
             };
             self.state.fault.send_replace(Some(reason.clone()));
+
             // Warn only once about a peer that ends every stream immediately.
             let lasted = started.elapsed() > MAX_BACKOFF * 4;
             if !warned || (lasted && self.state.connected.swap(false, Ordering::Relaxed)) {
@@ -368,6 +378,7 @@ impl RaftSender {
             } else {
                 debug!(peer = %self.member.name, address = %self.member.address, reason, "peer is still unreachable");
             }
+
             if lasted {
                 backoff = MIN_BACKOFF;
             }
@@ -385,6 +396,7 @@ impl RaftSender {
         let mut client = PeerClient::new(self.channel.clone());
         let call = client.raft(ReceiverStream::new(outgoing));
         tokio::pin!(call);
+
         let mut introduced = false;
         loop {
             let step = async {
@@ -392,14 +404,17 @@ impl RaftSender {
                 let is_ending = std::future::pending();
                 // Reserve capacity first, so that a dequeued message can always be sent.
                 let Ok(permit) = frames.reserve().await else { return is_ending.await };
+
                 // Sent even without messages, because this is how a demoted server learns of its demotion.
                 if !introduced {
                     introduced = true;
                     return permit.send(self.hello());
                 }
+
                 let Some(first) = self.queue.recv().await else { return is_ending.await };
                 permit.send(batch(first, &mut self.queue, &self.state.queued_bytes, self.cluster, self.own));
             };
+
             tokio::select! {
                 ended = &mut call => return self.handle_end(ended.map(tonic::Response::into_inner)),
                 () = step => {}

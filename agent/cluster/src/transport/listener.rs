@@ -125,24 +125,30 @@ impl Listener {
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
-                let reason = crate::pki::refusal(&error).map_or_else(|| error.to_string(), |e| e.to_string());
+                let reason = match crate::pki::refusal(&error) {
+                    Some(refusal) => refusal.to_string(),
+                    None => error.to_string(),
+                };
                 return self.log_refusal(remote, &reason);
             }
             Err(_) => return self.log_refusal(remote, "the TLS handshake timed out"),
         };
+
         let session = stream.get_ref().1;
         if session.alpn_protocol() != Some(b"h2") {
             return self.log_refusal(remote, "the client uses TLS, but not the Blixard protocol");
         }
-        let certificate = session.peer_certificates().and_then(|chain| chain.first());
-        let peer = match (certificate, cluster) {
+        let certificate = session.peer_certificates().and_then(|chain| chain.first()).cloned();
+        let peer = match (&certificate, cluster) {
             (Some(certificate), Some((cluster, epoch))) => match peer_of(certificate, cluster, epoch) {
                 Ok(peer) => Some(peer),
                 Err(error) => return self.log_refusal(remote, &error.to_string()),
             },
             _ => None,
         };
-        let (_member, _stranger) = if peer.is_some() {
+
+        // Members and unauthenticated peers have separate limits. The permit is held until the connection ends.
+        let (_member_permit, _unauthenticated_permit) = if peer.is_some() {
             drop(handshake_permit);
             let Ok(permit) = self.peers.clone().try_acquire_owned() else {
                 return self.log_refusal(remote, "too many connections from members");
@@ -150,26 +156,17 @@ impl Listener {
             (Some(permit), None)
         } else {
             match handshake_permit.into_unauthenticated() {
-                Ok(handshake_permit) => (None, Some(handshake_permit)),
+                Ok(permit) => (None, Some(permit)),
                 Err(error) => return self.log_refusal(remote, &error.to_string()),
             }
         };
+
         let caller = Caller { remote, peer, leaf: tls.leaf, challenge: Arc::default() };
-        let certificate = certificate.cloned();
         let call_limit_reached = Arc::new(Notify::new());
         let connection = self.connection(TokioIo::new(stream), caller, call_limit_reached.clone());
-        let over = async {
-            if let Some((peer, certificate)) = peer.zip(certificate) {
-                tokio::select! {
-                    () = async {
-                        self.shared.wait_for_distrust(&certificate).await;
-                        tokio::time::sleep(ROTATION_GRACE_PERIOD).await;
-                    } => {}
-                    () = async {
-                        self.shared.wait_for_removal(peer).await;
-                        tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
-                    } => {}
-                }
+        let must_close = async {
+            if let (Some(peer), Some(certificate)) = (peer, &certificate) {
+                self.wait_for_revocation(peer, certificate).await;
             } else if tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, call_limit_reached.notified()).await.is_ok() {
                 self.log_refusal(remote, "too many requests without a member certificate");
             }
@@ -178,7 +175,23 @@ impl Listener {
             ended = connection => if let Err(error) = ended {
                 debug!(%remote, %error, "connection closed");
             },
-            () = over => {}
+            () = must_close => {}
+        }
+    }
+
+    /// Waits until a member is removed or the CA of its certificate is no longer trusted, plus the grace period.
+    async fn wait_for_revocation(&self, peer: NodeId, certificate: &[u8]) {
+        let distrusted = async {
+            self.shared.wait_for_distrust(certificate).await;
+            tokio::time::sleep(ROTATION_GRACE_PERIOD).await;
+        };
+        let removed = async {
+            self.shared.wait_for_removal(peer).await;
+            tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
+        };
+        tokio::select! {
+            () = distrusted => {}
+            () = removed => {}
         }
     }
 
@@ -194,6 +207,7 @@ impl Listener {
         } else {
             (UNAUTHENTICATED_WINDOW_BYTES, MAX_UNAUTHENTICATED_STREAMS)
         };
+
         let peer = self.peer.clone();
         let join = self.join.clone();
         let shared = self.shared.clone();
@@ -203,6 +217,7 @@ impl Listener {
                 call_limit_reached.notify_one();
                 return Box::pin(std::future::pending());
             }
+
             request.extensions_mut().insert(caller.clone());
             // Each service returns `Unimplemented` for an unknown method.
             let is_of = |path| request.uri().path().starts_with(path);
@@ -217,6 +232,7 @@ impl Listener {
                 _ => tower::Service::call(&mut join.clone(), request),
             }
         });
+
         hyper::server::conn::http2::Builder::new(self.shared.tasks.clone())
             .timer(TokioTimer::new())
             .max_concurrent_streams(streams)

@@ -90,13 +90,89 @@ impl PeerService {
         Err(Status::unavailable(format!("host {own} is not a server")))
     }
 
+    /// Passes the messages of a Raft stream to the event loop until the stream ends. Returns the final response.
+    async fn receive_frames(
+        &self,
+        peer: NodeId,
+        cluster: ClusterId,
+        mut frames: Streaming<RaftFrame>,
+    ) -> Result<RaftEnd, Status> {
+        let removal = self.shared.wait_for_removal(peer);
+        tokio::pin!(removal);
+        let mut claimed = None;
+        let mut hello = None;
+
+        loop {
+            let next = tokio::select! {
+                biased;
+                () = &mut removal => return Ok(RaftEnd { removed: true, ..RaftEnd::default() }),
+                () = self.wait_for_demotion(peer, claimed) => {
+                    return Ok(RaftEnd { dismissed: true, ..RaftEnd::default() });
+                }
+                Some(end) = self.wait_for_successor(peer, hello) => return Ok(end),
+                next = frames.message() => next,
+            };
+            let frame = match next {
+                Ok(Some(frame)) => frame,
+                Ok(None) => return Ok(RaftEnd::default()),
+                Err(status) => {
+                    if status.code() == Code::OutOfRange {
+                        self.log_refusal(peer, status.message());
+                    }
+                    return Err(status);
+                }
+            };
+
+            if let Some(introduction) = &frame.introduction {
+                claimed = self.handle_introduction(peer, introduction).await;
+            }
+            let directory = self.shared.directory.borrow().clone();
+            if claimed.is_some_and(|raft| directory.is_demoted(peer, raft)) {
+                return Ok(RaftEnd { dismissed: true, ..RaftEnd::default() });
+            }
+
+            // A frame with a large manifest takes about 10 ms each to read, to decode and to step through Raft. The
+            // event loop shares this thread, so yield in between to let it process its ticks.
+            let is_large = frame.messages.iter().map(Vec::len).sum::<usize>() > LARGE_FRAME_BYTES;
+            if is_large {
+                tokio::task::yield_now().await;
+            }
+            let messages = match frame::open(&frame, cluster, peer, &directory) {
+                Ok(messages) => messages,
+                Err(Refused::Removed { .. }) => return Ok(RaftEnd { removed: true, ..RaftEnd::default() }),
+                Err(error) => {
+                    self.log_refusal(peer, &error.to_string());
+                    return Err(status_of(&error));
+                }
+            };
+
+            if frame.introduction.is_some() {
+                let received = Hello { incarnation: frame.incarnation, token: frame.token };
+                if let Some(end) = self.check_incarnation(peer, received) {
+                    return Ok(end);
+                }
+                hello = Some(received);
+            }
+
+            if is_large {
+                tokio::task::yield_now().await;
+            }
+            self.shared.inbound.step(messages);
+        }
+    }
+
+    /// Logs why a Raft stream is refused.
+    fn log_refusal(&self, peer: NodeId, reason: &str) {
+        self.shared.log_throttle.warn(format_args!("stream from host {peer}: {reason}"));
+    }
+
     /// Checks the incarnation in `hello`. Returns the final response if the stream must end.
     fn check_incarnation(&self, peer: NodeId, hello: Hello) -> Option<RaftEnd> {
         let directory = self.shared.directory.borrow().clone();
         let verdict = self.shared.incarnations.check(peer, hello, |node| directory.get(node).is_some());
         if verdict == IncarnationVerdict::Superseded {
             let reason = "two running processes use this host identity: one has a copy of the other's disk";
-            self.shared.log_throttle.warn(format_args!("stream from host {peer}: {reason}"));
+            self.log_refusal(peer, reason);
         }
         end_of(verdict)
     }
@@ -124,69 +200,10 @@ impl Peer for PeerService {
         if self.shared.raft().is_none() {
             return self.reject_raft_stream(peer, own, request.into_inner()).await;
         }
+
         self.shared.links.peer_connected(peer);
         self.shared.inbound.notify(PeerEvent::Connected);
-        let mut frames = request.into_inner();
-        let removal = self.shared.wait_for_removal(peer);
-        tokio::pin!(removal);
-        let mut claimed = None;
-        let mut hello = None;
-        let refuse = |reason: &str| self.shared.log_throttle.warn(format_args!("stream from host {peer}: {reason}"));
-        loop {
-            let next = tokio::select! {
-                biased;
-                () = &mut removal => return Ok(Response::new(RaftEnd { removed: true, ..RaftEnd::default() })),
-                () = self.wait_for_demotion(peer, claimed) => {
-                    return Ok(Response::new(RaftEnd { dismissed: true, ..RaftEnd::default() }));
-                }
-                Some(end) = self.wait_for_successor(peer, hello) => return Ok(Response::new(end)),
-                next = frames.message() => next,
-            };
-            let frame = match next {
-                Ok(Some(frame)) => frame,
-                Ok(None) => return Ok(Response::new(RaftEnd::default())),
-                Err(status) => {
-                    if status.code() == Code::OutOfRange {
-                        refuse(status.message());
-                    }
-                    return Err(status);
-                }
-            };
-            if let Some(introduction) = &frame.introduction {
-                claimed = self.handle_introduction(peer, introduction).await;
-            }
-            let directory = self.shared.directory.borrow().clone();
-            if claimed.is_some_and(|raft| directory.is_demoted(peer, raft)) {
-                return Ok(Response::new(RaftEnd { dismissed: true, ..RaftEnd::default() }));
-            }
-            // A frame with a large manifest takes about 10 ms each to read, to decode and to step through Raft. The
-            // event loop shares this thread, so yield in between to let it process its ticks.
-            let is_large = frame.messages.iter().map(Vec::len).sum::<usize>() > LARGE_FRAME_BYTES;
-            if is_large {
-                tokio::task::yield_now().await;
-            }
-            let messages = match frame::open(&frame, cluster, peer, &directory) {
-                Ok(messages) => messages,
-                Err(Refused::Removed { .. }) => {
-                    return Ok(Response::new(RaftEnd { removed: true, ..RaftEnd::default() }));
-                }
-                Err(error) => {
-                    refuse(&error.to_string());
-                    return Err(status_of(&error));
-                }
-            };
-            if frame.introduction.is_some() {
-                let received = Hello { incarnation: frame.incarnation, token: frame.token };
-                if let Some(end) = self.check_incarnation(peer, received) {
-                    return Ok(Response::new(end));
-                }
-                hello = Some(received);
-            }
-            if is_large {
-                tokio::task::yield_now().await;
-            }
-            self.shared.inbound.step(messages);
-        }
+        self.receive_frames(peer, cluster, request.into_inner()).await.map(Response::new)
     }
 
     type FollowStream = BoxStream<'static, Result<FollowReply, Status>>;

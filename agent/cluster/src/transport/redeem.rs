@@ -11,6 +11,8 @@ use blixard_proto::peer::admit_reply::Result as Reply;
 use blixard_proto::peer::join_client::JoinClient;
 use blixard_proto::peer::{AdmitReply, RedeemRequest};
 use blixard_sys::error_chain;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
 use tonic::{Request, Response, Status};
 
 use super::admission::{ADMIT_TIMEOUT, JoinService, caller, encode_role, parse, role_of};
@@ -25,31 +27,38 @@ use crate::pki::{JoinToken, joining_client};
 /// No error leaves partial state on this host. After `TimedOut` the token may be consumed; a retry with the same `key`
 /// gets the same node id.
 pub async fn redeem(server: &Server, token: &JoinToken, params: &JoinParams) -> Result<Joined, JoinError> {
+    const SETTING: &str = "the token in cluster.token_file";
+
+    let stream = connect::connect(&server.address, Arc::new(joining_client(token.anchor)))
+        .await
+        .map_err(|error| not_found(server, SETTING, HelloError::Connect(error)))?;
+
     let JoinParams { own, key, previous_epoch, supported_level, role } = params;
-    let server = || server.clone();
-    let hello_failed = |source| not_found(&server(), "the token in cluster.token_file", source);
-    let stream = connect::connect(&server().address, Arc::new(joining_client(token.anchor))).await;
-    let stream = stream.map_err(|error| hello_failed(HelloError::Connect(error)))?;
     let request = RedeemRequest {
         token: token.id.0,
         secret: token.secret.as_bytes().to_vec(),
         expires: token.expires.0,
         name: own.name.to_string(),
         address: own.address.to_string(),
-        request: key.request().map_err(|source| JoinError::Identity { server: server(), source })?,
+        request: key.request().map_err(|source| JoinError::Identity { server: server.clone(), source })?,
         understands: supported_level.0,
         was_in: previous_epoch.map(|epoch| epoch.to_string()),
         role: encode_role(*role).into(),
     };
-    let call = async {
-        let (channel, _tasks) = connect::channel_over(stream).await.map_err(|error| error_chain(&error))?;
-        let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
-        client.redeem(request).await.map_err(|status| describe(&status))
-    };
-    let timed_out = |_| JoinError::TimedOut { server: server() };
-    let reply = tokio::time::timeout(ADMIT_TIMEOUT + HELLO_TIMEOUT, call).await.map_err(timed_out)?;
-    let reply = reply.map_err(|reason| hello_failed(HelloError::Call { server: server(), reason }))?;
-    Joined::from_reply(&server(), token.anchor.cluster, key, reply.into_inner())
+
+    match tokio::time::timeout(ADMIT_TIMEOUT + HELLO_TIMEOUT, call_redeem(stream, request)).await {
+        Ok(Ok(reply)) => Joined::from_reply(server, token.anchor.cluster, key, reply),
+        Ok(Err(reason)) => Err(not_found(server, SETTING, HelloError::Call { server: server.clone(), reason })),
+        Err(_) => Err(JoinError::TimedOut { server: server.clone() }),
+    }
+}
+
+/// Sends `request` on an open connection. Returns the reply, or the reason why the call failed.
+async fn call_redeem(stream: TlsStream<TcpStream>, request: RedeemRequest) -> Result<AdmitReply, String> {
+    let (channel, _tasks) = connect::channel_over(stream).await.map_err(|error| error_chain(&error))?;
+    let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
+    let reply = client.redeem(request).await.map_err(|status| describe(&status))?;
+    Ok(reply.into_inner())
 }
 
 impl JoinService {

@@ -66,27 +66,29 @@ impl Header {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Defect> {
-        let damaged = Defect::Damaged { offset: 0 };
         if bytes.is_empty() {
-            return Err(damaged);
+            return Err(Defect::Damaged { offset: 0 });
         }
         if !bytes.starts_with(&MAGIC) {
             return Err(Defect::Foreign);
         }
-        let version = u32_at(bytes, MAGIC.len());
-        if let Some(version) = version.filter(|version| *version > FORMAT) {
-            return Err(Defect::NewerFormat { version });
+
+        match u32_at(bytes, MAGIC.len()) {
+            Some(FORMAT) => Self::decode_fields(bytes).ok_or(Defect::Damaged { offset: 0 }),
+            Some(version) if version > FORMAT => Err(Defect::NewerFormat { version }),
+            _ => Err(Defect::Damaged { offset: 0 }),
         }
-        let number = |place: usize| u64_at(bytes, MAGIC.len() + 4 + 8 * place);
-        let checked = || {
-            let sum = u32_at(bytes, HEADER_BYTES - 4)?;
-            if version? != FORMAT || sum != crc32c::crc32c(&bytes[..HEADER_BYTES - 4]) {
-                return None;
-            }
-            let base = Position { index: number(2)?, term: number(3)? };
-            Some(Self { sequence: number(0)?, salt: number(1)?, base })
-        };
-        checked().ok_or(damaged)
+    }
+
+    /// Decodes a header of the current format. Returns `None` if it is truncated or its checksum is wrong.
+    fn decode_fields(bytes: &[u8]) -> Option<Self> {
+        let crc = u32_at(bytes, HEADER_BYTES - 4)?;
+        if crc != crc32c::crc32c(&bytes[..HEADER_BYTES - 4]) {
+            return None;
+        }
+
+        let field = |place: usize| u64_at(bytes, MAGIC.len() + 4 + 8 * place);
+        Some(Self { sequence: field(0)?, salt: field(1)?, base: Position { index: field(2)?, term: field(3)? } })
     }
 
     /// Appends a frame to `bytes`, which holds the entire segment.

@@ -37,8 +37,9 @@ impl Migrator {
             hardware.address_bits = qemu::address_bits(&mut monitor).map_err(failed)?;
         }
         let images = drives::read_only_images(&mut monitor).map_err(failed)?;
-        // QEMU serves one client at a time, and a disk may be large.
+        // QEMU serves one client at a time, so release its monitor before hashing disks that may be large.
         drop(monitor);
+
         let storage = SharedStorage::of_runner(&Runner::of(&guest.booted)).map_err(failed)?;
         let directory = self.directory();
         for image in images {
@@ -49,10 +50,11 @@ impl Migrator {
             if is_copied || is_shared || VolumeDir::is_runtime_disk(&name) {
                 continue;
             }
+
             match digests::digest_of(self.run_dir(), &path, || self.has_order(order)) {
                 Ok(Some(digest)) => _ = hardware.disks.insert(name.into_owned(), digest),
                 Ok(None) => return Ok(None),
-                // It is the address of a server, such as `nbd://HOST`.
+                // The image is not a file but the address of a server, such as `nbd://HOST`.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && name.contains(':') => {}
                 Err(error) => return Err(failed_with(&format!("cannot read the disk {}: {error}", word(&image)))),
             }

@@ -49,11 +49,14 @@ impl Migrator {
         if held_for(self.run_dir(), &self.instance).is_some() {
             return self.await_decision(order, None);
         }
-        // A backup must not lose its hypervisor.
-        let _lock = order.copy.map(|_| self.await_lock(order)).transpose()?;
+
+        // A backup of a running guest needs its hypervisor, which the migration ends. Locking the volumes waits for
+        // such a backup, and keeps another from starting.
+        let _lock = if order.copy.is_some() { self.await_lock(order)? } else { None };
         if !self.has_order(order) {
             return Ok(());
         }
+
         // That backup may just have recorded its success, which the target would otherwise count as a failure.
         self.shared.send_note(&self.instance);
         match self.transfer(order, link) {
@@ -91,16 +94,19 @@ impl Migrator {
         let Step::Send { to, address, policy, bandwidth_mib } = &order.step else { return Ok(None) };
         let (pid, guest) = self.check(order)?;
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
+
         let ordered_at = boot_time::now();
-        let _writeback = order.copy.map(|_| self.write_back(order, self.directory()));
+        let _writeback = if order.copy.is_some() { Some(self.write_back(order, self.directory())) } else { None };
         if !self.has_order(order) {
             return Ok(None);
         }
+
         let link = link.insert(self.connect(order, ordered_at, *to, address, guest, &hardware)?);
         let bandwidth_mib = bandwidth_mib.unwrap_or(self.settings().migration_bandwidth_mib);
         let Some(monitor) = self.stream(order, &mut link.channel, pid, *policy, bandwidth_mib)? else {
             return Ok(None);
         };
+
         self.confirm_pause(order, link, monitor)?;
         Ok(Some(&mut link.channel))
     }
@@ -145,11 +151,13 @@ impl Migrator {
     ) -> Result<Option<Monitor>, Failure> {
         // The status tells the next process that this one may have left the guest paused.
         self.publish(order, None, None);
+
         let (own, other) = socket_pair()?;
         let mut monitor = None;
         qemu::send(monitor.insert(self.monitor(pid)?), other, policy.max_pause_ms(), bandwidth_mib.get())
             .map_err(failed)?;
         let mut sender = Sender::new(channel, own, self.settings().stall_timeout)?;
+
         let began = Instant::now();
         let mut queried_at = Instant::now();
         let mut query = None;
@@ -157,11 +165,13 @@ impl Migrator {
             if began.elapsed().as_secs() >= policy.timeout_seconds().into() {
                 return Err(Failure::NotConverged(policy.timeout_seconds()));
             }
+
             if query.is_none() && queried_at.elapsed() >= PROGRESS_INTERVAL {
                 monitor = None;
                 query = Some(self.query_progress(pid, policy));
                 queried_at = Instant::now();
             }
+
             if self.mailbox.wait(sender.poll_fds(), PROGRESS_INTERVAL) {
                 if !self.has_order(order) {
                     return Ok(None);
@@ -173,8 +183,18 @@ impl Migrator {
                 }
             }
         }
-        let monitor = monitor.or_else(|| Some(query?.recv().ok()??.0));
-        monitor.map_or_else(|| self.monitor(pid), Ok).map(Some)
+
+        // A query that is still running has the monitor, so wait for it before connecting again.
+        if monitor.is_none()
+            && let Some(query) = query
+            && let Ok(Some((connected, _))) = query.recv()
+        {
+            monitor = Some(connected);
+        }
+        match monitor {
+            Some(monitor) => Ok(Some(monitor)),
+            None => self.monitor(pid).map(Some),
+        }
     }
 
     /// Uses another thread, because QEMU does not serve its monitor while it waits to write the end of the stream.

@@ -63,12 +63,14 @@ impl Migrator {
         let Some(Receiver { pid, guest, has_next_runner }) = self.await_hypervisor(order)? else { return Ok(None) };
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
         let images = self.settings().volumes.standby_images(&self.instance);
-        let _writeback = order.copy.map(|_| self.write_back(order, images));
+        let _writeback = if order.copy.is_some() { Some(self.write_back(order, images)) } else { None };
         if !self.has_order(order) {
             return Ok(None);
         }
+
         let is_mirrored = self.mirror(order, pid)?;
         self.publish(order, Some(Report::Ready), None);
+
         let Some(source) = self.await_source(order, from) else { return Ok(None) };
         let checked = check_source(&source, &guest, &hardware, has_next_runner);
         let mut channel = source.channel;
@@ -79,6 +81,7 @@ impl Migrator {
             Err(failure) => {
                 channel.send(&Response::Failed(failure.clone()), &[]);
                 _ = channel.flush();
+
                 // The source reports this failure, or its own, of which this one is only a consequence.
                 let deadline = Instant::now() + self.settings().stall_timeout;
                 while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
@@ -90,6 +93,7 @@ impl Migrator {
                 return Err(failure);
             }
         };
+
         self.arrival =
             Some(Arrival { attempt: order.attempt, paused_at, monitor: Some(monitor), _source: channel, is_mirrored });
         Ok(Some(Report::Received))
@@ -122,11 +126,16 @@ impl Migrator {
 
     /// Mirrors the hypervisor of a replicated VM. Returns false if its guest will need a resync instead.
     fn mirror(&self, order: &Order, pid: i32) -> Result<bool, Failure> {
-        let Some(copy) = order.copy.filter(|_| self.shared.has_replica(&self.instance)) else { return Ok(false) };
+        let Some(copy) = order.copy else { return Ok(false) };
+        if !self.shared.has_replica(&self.instance) {
+            return Ok(false);
+        }
+
         let Err(error) = arrival::mirror(&self.shared, &self.instance, pid, copy) else { return Ok(true) };
         tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot mirror a guest before it arrives");
         arrival::forget(&self.shared, &self.instance).map_err(failed)?;
-        self.settings().hypervisors.detach(&self.instance, pid).map(|()| false).map_err(failed)
+        self.settings().hypervisors.detach(&self.instance, pid).map_err(failed)?;
+        Ok(false)
     }
 
     fn await_source(&self, order: &Order, from: NodeId) -> Option<Incoming> {
@@ -149,6 +158,7 @@ impl Migrator {
         qemu::receive(&mut monitor, other).map_err(failed)?;
         channel.send(&Response::Welcome(boot_time::now()), &[]);
         channel.flush().map_err(|error| lost(&error))?;
+
         let (paused_at, attachments) = loop {
             let waiting_since = Instant::now();
             if self.mailbox.wait([channel.poll_fd()], IDLE_TIMEOUT) && !self.has_order(order) {
@@ -161,6 +171,8 @@ impl Migrator {
             }
         };
         _ = own.shutdown(Shutdown::Write);
+
+        // The instance's thread seals the copy while QEMU finishes loading the guest.
         let sealed = order.copy.map(|attempt| self.shared.seal(&self.instance, attempt));
         let attachments: Attachments = postcard::from_bytes(&attachments).map_err(failed)?;
         attachments.write(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
@@ -168,6 +180,7 @@ impl Migrator {
         if let Some(sealed) = sealed {
             sealed.recv_timeout(timeout).map_err(|_| Failure::CopyOutOfSync)?.map_err(failed)?;
         }
+
         Ok(Some((paused_at, monitor)))
     }
 

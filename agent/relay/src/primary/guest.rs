@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 
 use blixard_host::hypervisor::holds::{self, Holds};
 use blixard_host::migration::MigrationHold;
+use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::watch::Event;
 use blixard_model::replication::Guard;
+use blixard_model::types::InstanceId;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +25,7 @@ use super::replica::Replica;
 use super::source::{Source, SourceError, Stamp};
 use super::{FAST_TICK, Primary};
 use crate::handoff::Handoff;
-use crate::qemu::{Activity, MirrorError};
+use crate::qemu::{Activity, Hypervisors, MirrorError};
 use crate::wire::ImageSpec;
 
 /// A placed instance that has had no QEMU for this long is precopied.
@@ -169,12 +171,15 @@ impl Primary<'_> {
     /// Opens the volumes again. All chunks are dirty unless their changes have been tracked so far.
     pub(super) fn reopen(&mut self, tracking: Tracking) -> Result<(), SourceError> {
         let note = self.note()?;
-        // A replacement between these two steps changes the stamp again.
+        // The stamp is taken before the files are opened, so that a replacement in between changes the stamp again.
         let stamp = Stamp::of(&self.directory(), &note)?;
         let was_open = self.source.replace(Source::open(&self.directory(), &note)?).is_some();
+
         let handoff = self.worker.replace_handoff(None);
         let handoff = handoff.filter(|handoff| handoff.describes(&self.directory(), &note.images));
-        if let Some((replica, handoff)) = self.replicas.first_mut().zip(handoff) {
+        if let Some(handoff) = handoff
+            && let Some(replica) = self.replicas.first_mut()
+        {
             replica.inherit(&handoff);
         } else {
             self.account_for(Some(&stamp));
@@ -182,13 +187,16 @@ impl Primary<'_> {
                 self.mark_all_dirty();
             }
         }
+
         if tracking == Tracking::Untracked {
             for replica in self.replicas.iter_mut().filter(|replica| replica.guard.may_diverge()) {
                 replica.mark_all_dirty(self.source.as_ref());
             }
         }
-        // A guarantee still relies on the stamp.
-        self.state.stamp = (tracking != Tracking::Untracked || !self.may_diverge()).then_some(stamp);
+
+        // Untracked volumes keep their stamp only while a guarantee still relies on it.
+        let keeps_stamp = tracking != Tracking::Untracked || !self.may_diverge();
+        self.state.stamp = if keeps_stamp { Some(stamp) } else { None };
         Ok(())
     }
 
@@ -237,6 +245,7 @@ impl Primary<'_> {
                 ..MirroredGuest::default()
             };
         }
+
         self.watch_hold(activity);
         if self.state.mirrors.as_ref().is_some_and(|mirrors| activity != Activity::Qemu(mirrors.pid)) {
             self.end_run();
@@ -248,8 +257,9 @@ impl Primary<'_> {
             self.guest.request = None;
             self.complete(outcome);
         }
+
         // With a later stamp, damage that is done during the next step would pass for an edit.
-        let stamp = (activity == Activity::Idle).then(|| self.stamp().ok()).flatten();
+        let stamp = if activity == Activity::Idle { self.stamp().ok() } else { None };
         self.watch_images(activity);
         match activity {
             Activity::Qemu(pid) => self.watch_qemu(pid),
@@ -260,15 +270,17 @@ impl Primary<'_> {
 
     /// Listens for the jobs that an earlier process has added.
     fn serve_mirrors(&mut self) -> Result<(), String> {
-        let Some(images) =
-            self.state.mirrors.as_ref().filter(|_| self.guest.server.is_none()).map(|mirrors| mirrors.images.clone())
-        else {
+        let Some(mirrors) = &self.state.mirrors else { return Ok(()) };
+        if self.guest.server.is_some() {
             return Ok(());
-        };
+        }
+
+        let images = mirrors.images.clone();
         if self.source.is_none() {
             self.open_mirrored_images();
             self.mark_all_dirty();
         }
+
         let bound = Server::bind(&self.directory(), &self.worker.settings().owner, images);
         self.guest.server = Some(bound.map_err(|error| format!("cannot listen for QEMU's writes: {error}"))?);
         Ok(())
@@ -302,36 +314,52 @@ impl Primary<'_> {
         self.send_last_checkpoint();
         self.disconnect();
         let server = self.guest.server.take();
-        let mirrors = self.state.mirrors.take().filter(|mirrors| !mirrors.has_failed_writes);
-        let is_clean = match (server, mirrors.map(|mirrors| mirrors.active)) {
-            (Some(mut server), Some(Some(active))) => {
-                let mut has_writes = self.replicas.iter().any(|replica| !replica.unanswered.is_empty());
-                server.receive(|_, _, _| has_writes = true);
-                !has_writes && server.has_closed(&active)
-            }
-            // The jobs were never ready, so the stamp from before the start shows any write.
-            (_, Some(None)) => self.state.stamp.is_some(),
-            _ => false,
-        };
+        let mirrors = self.state.mirrors.take();
+        let is_clean = self.is_clean_exit(server, mirrors);
+
         for replica in &mut self.replicas {
             replica.unanswered.clear();
             replica.stalled_since = None;
         }
         self.unreadable = None;
+
         let activity = self.worker.activity();
         let is_cleaning_up = is_clean && activity == Activity::Other && !self.guest.has_allowed_start;
         // The next hypervisor cannot have written yet if a guarantee has kept it from starting.
         let is_unchanged =
             !self.may_diverge() || self.guest.is_launcher_waiting || activity == Activity::Idle || is_cleaning_up;
-        let stamp = self.source.as_ref().map_or_else(|| self.stamp().ok(), Source::stamp).filter(|_| is_unchanged);
-        self.state.stamp = self.state.stamp.take().or(stamp);
+        let stamp = match &self.source {
+            Some(source) => source.stamp(),
+            None => self.stamp().ok(),
+        };
+        if is_unchanged && self.state.stamp.is_none() {
+            self.state.stamp = stamp;
+        }
         if is_unchanged && !self.replicas.is_empty() {
             _ = self.record_event(Event::Stopped);
         }
+
         if !is_clean {
             // QEMU writes the image first, so the image may have writes that never reached the relay.
             self.mark_all_dirty();
         }
+    }
+
+    /// Returns whether every write of a QEMU that has exited is accounted for.
+    fn is_clean_exit(&self, server: Option<Server>, mirrors: Option<Mirrors>) -> bool {
+        let Some(mirrors) = mirrors else { return false };
+        if mirrors.has_failed_writes {
+            return false;
+        }
+        let Some(active) = mirrors.active else {
+            // The jobs were never ready, so the stamp from before the start shows any write.
+            return self.state.stamp.is_some();
+        };
+        let Some(mut server) = server else { return false };
+
+        let mut has_unanswered_writes = self.replicas.iter().any(|replica| !replica.unanswered.is_empty());
+        server.receive(|_, _, _| has_unanswered_writes = true);
+        !has_unanswered_writes && server.has_closed(&active)
     }
 
     /// Ends a guarantee if the files of a stopped instance are edited. Damage does not, because the copy is all that is left.
@@ -384,40 +412,45 @@ impl Primary<'_> {
         let hypervisors = Arc::clone(&self.worker.settings().hypervisors);
         let instance = self.worker.instance.clone();
         let mailbox = Arc::clone(&self.worker.mailbox);
-        // The delay keeps a monitor that fails at once from being polled in a loop.
-        let delay = |_: &MirrorError| std::thread::sleep(RETRY_DELAY);
+
         if self.may_resume() {
             let run_dir = self.worker.settings().run_dir.clone();
-            let lift = move || {
-                let mut monitor = hypervisors.monitor(&instance, pid)?;
-                Holds::of(&run_dir, &instance)
-                    .lift(holds::Hold::Mirror, &mut monitor)
-                    .map(drop)
-                    .map_err(MirrorError::Unreachable)
-            };
-            return Some(mailbox.spawn(move || Outcome::Resumed(lift().inspect_err(delay))));
+            return Some(mailbox.spawn(move || {
+                let resumed = lift_hold(&*hypervisors, &run_dir, &instance, pid);
+                Outcome::Resumed(resumed.inspect_err(delay_retry))
+            }));
         }
-        if self.guest.next_request.is_some_and(|at| Instant::now() < at && !self.replicas.is_empty()) {
+
+        let is_too_early = self.guest.next_request.is_some_and(|at| Instant::now() < at);
+        if is_too_early && !self.replicas.is_empty() {
             return None;
         }
-        let is_wanted = !self.replicas.is_empty() && self.guest.support != Support::Impossible;
-        // While jobs are added or removed, writes complete on the primary alone. A held guest makes none.
-        let is_broken = self.replicas.iter().any(|replica| matches!(replica.guard, Guard::Broken(_)));
-        if self.state.mirrors.is_some() && !is_wanted && self.may_diverge() {
-            Some(mailbox.spawn(move || Outcome::Detached(hypervisors.detach(&instance, pid).inspect_err(delay))))
-        } else if self.is_mirrored() {
-            Some(mailbox.spawn(move || Outcome::Counted(hypervisors.count_mirrors(&instance, pid))))
-        } else if is_wanted && (self.may_diverge() || (self.awaits_mirrors() && !is_broken)) {
-            let Some(images) = self.prepare_mirrors(pid) else {
-                if self.guest.support == Support::Expected {
-                    self.guest.support = Support::Doubtful;
-                }
-                return None;
-            };
-            Some(mailbox.spawn(move || Outcome::Attached(hypervisors.attach(&instance, pid, &images))))
-        } else {
-            None
+
+        // While jobs are added or removed, writes complete on the primary alone. So jobs change only if the volumes may
+        // diverge, or for a held guest, which makes no writes.
+        let wants_mirrors = !self.replicas.is_empty() && self.guest.support != Support::Impossible;
+        if self.state.mirrors.is_some() && !wants_mirrors && self.may_diverge() {
+            return Some(mailbox.spawn(move || {
+                let detached = hypervisors.detach(&instance, pid);
+                Outcome::Detached(detached.inspect_err(delay_retry))
+            }));
         }
+        if self.is_mirrored() {
+            return Some(mailbox.spawn(move || Outcome::Counted(hypervisors.count_mirrors(&instance, pid))));
+        }
+
+        let is_broken = self.replicas.iter().any(|replica| matches!(replica.guard, Guard::Broken(_)));
+        let should_attach = wants_mirrors && (self.may_diverge() || (self.awaits_mirrors() && !is_broken));
+        if !should_attach {
+            return None;
+        }
+        let Some(images) = self.prepare_mirrors(pid) else {
+            if self.guest.support == Support::Expected {
+                self.guest.support = Support::Doubtful;
+            }
+            return None;
+        };
+        Some(mailbox.spawn(move || Outcome::Attached(hypervisors.attach(&instance, pid, &images))))
     }
 
     /// Opens the volumes and the NBD server for new jobs, and returns the images.
@@ -429,6 +462,7 @@ impl Primary<'_> {
             self.guest.next_request = Some(Instant::now() + CHECK_INTERVAL);
             return None;
         }
+
         let images = self.source.as_ref()?.specs();
         match &self.state.mirrors {
             // Existing jobs need the server that they know, until they are removed.
@@ -442,27 +476,35 @@ impl Primary<'_> {
                 Some("the images have changed while the VM was running\nhint: restart the VM".to_owned());
             return None;
         }
-        self.guest.error = self.serve_mirrors().err().or(self.guest.error.take());
-        // Jobs that the next process does not know would make the guest wait forever.
-        (self.guest.server.is_some() && self.store())
-            .then(|| images.into_iter().map(|image| (image.name, image.bytes)).collect())
+
+        if let Err(error) = self.serve_mirrors() {
+            self.guest.error = Some(error);
+        }
+        // Jobs that the next process does not know would make the guest wait forever, so the state is stored first.
+        if self.guest.server.is_none() || !self.store() {
+            return None;
+        }
+        Some(images.into_iter().map(|image| (image.name, image.bytes)).collect())
     }
 
     fn complete(&mut self, outcome: Outcome) {
         let retry_delay = if self.awaits_mirrors() && self.guest.is_starting() { FAST_TICK } else { RETRY_DELAY };
         self.guest.next_request = Some(Instant::now() + if self.is_mirrored() { CHECK_INTERVAL } else { retry_delay });
+
         let active = self.state.mirrors.as_ref().and_then(|mirrors| mirrors.active.as_ref());
         match outcome {
             Outcome::Attached(Ok(active)) => {
                 // From here on, every write passes the relay. An earlier one has changed the stamp.
                 self.account_for(self.stamp().ok().as_ref());
                 self.state.stamp = None;
+
                 for replica in &mut self.replicas {
                     replica.is_precopied = false;
                     if !replica.is_equal() {
                         replica.guard.invalidate();
                     }
                 }
+
                 if let Some(mirrors) = &mut self.state.mirrors {
                     mirrors.active = Some(active);
                     mirrors.stamp = self.source.as_ref().and_then(Source::stamp);
@@ -476,6 +518,7 @@ impl Primary<'_> {
                     MirrorError::Unreachable(_) => self.guest.support,
                     _ => Support::Doubtful,
                 };
+
                 let is_late = self.guest.activity.is_some_and(|(_, since)| since.elapsed() >= STARTUP_TIME);
                 self.guest.error = (error.is_permanent() || is_late).then(|| error_chain(&error));
             }
@@ -494,4 +537,21 @@ impl Primary<'_> {
             Outcome::Counted(_) | Outcome::Detached(Err(_)) | Outcome::Resumed(Err(_)) => {}
         }
     }
+}
+
+/// Lifts the hold on a guest that has started paused to wait for its mirrors.
+fn lift_hold(
+    hypervisors: &dyn Hypervisors,
+    run_dir: &RunDir,
+    instance: &InstanceId,
+    pid: i32,
+) -> Result<(), MirrorError> {
+    let mut monitor = hypervisors.monitor(instance, pid)?;
+    Holds::of(run_dir, instance).lift(holds::Hold::Mirror, &mut monitor).map_err(MirrorError::Unreachable)?;
+    Ok(())
+}
+
+/// Delays the result of a failed request, so that a monitor that fails at once is not polled in a loop.
+fn delay_retry(_: &MirrorError) {
+    std::thread::sleep(RETRY_DELAY);
 }

@@ -190,12 +190,16 @@ impl Primary<'_> {
         let is_stalled = self.is_stalled_by(&self.replicas[index]);
         let replica = &mut self.replicas[index];
         let is_guaranteed = !replica.guard.may_diverge();
+
         if let Some(resync) = replica.connection.link_mut().and_then(|link| link.resync.as_mut()) {
             resync.take_turn(&lock(&self.worker.shared.resync_turns));
         }
+
+        // A guarantee that has kept the guest waiting for the whole timeout is given up.
         if is_stalled && now - *replica.stalled_since.get_or_insert(now) >= timeout {
             replica.guard.invalidate();
         }
+
         match (&replica.connection, wanted) {
             (Connection::Down, None) => replica.backoff.failing_since = None,
             (Connection::Down, Some(_)) => self.connect(index),
@@ -224,7 +228,11 @@ impl Primary<'_> {
     fn connect(&mut self, index: usize) {
         let replica = &mut self.replicas[index];
         let is_due = replica.backoff.not_before.is_none_or(|at| at <= Instant::now());
-        let Some(address) = replica.order.address.clone().filter(|_| is_due) else { return };
+        if !is_due {
+            return;
+        }
+        let Some(address) = replica.order.address.clone() else { return };
+
         let run_dir = self.worker.settings().run_dir.clone();
         let standby = replica.order.standby;
         replica.connection = Connection::Connecting(
@@ -255,9 +263,10 @@ impl Primary<'_> {
     fn prepare_link(&mut self, index: usize, tracking: Tracking) -> Result<Note, String> {
         // Opening damaged volumes for a new standby would end the guarantee of the previous one, which has them intact.
         let is_replacing = self.replicas[index].guard.may_diverge() && !self.may_diverge();
-        if let Some(damage) = self.damage.as_ref().filter(|_| is_replacing) {
+        if is_replacing && let Some(damage) = &self.damage {
             return Err(format!("the volumes are damaged: {damage}"));
         }
+
         // A precopy that is interrupted continues where it was.
         let continues = tracking == Tracking::Untracked
             && self.source.is_some()
@@ -266,6 +275,7 @@ impl Primary<'_> {
         if tracking != Tracking::Mirrored && !continues {
             self.reopen(tracking).map_err(|error| error_chain(&error))?;
         }
+
         if !self.replicas[index].guard.may_diverge() {
             // A standby uses this note only for a resync, so a guarantee survives a disk from which it cannot be read.
             return Ok(self.read_note().unwrap_or_default());

@@ -2,7 +2,7 @@
 //!
 //! It implements the `fixed newstyle` handshake with `NBD_OPT_GO`, and simple replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _};
@@ -35,6 +35,10 @@ const INFO_BLOCK_SIZE: u16 = 3;
 const EXPORT_FLAGS: u16 = 1 | 1 << 5 | 1 << 6;
 const REQUEST: u32 = 0x2560_9513;
 const REPLY: u32 = 0x6744_6698;
+const COMMAND_WRITE: u16 = 1;
+const COMMAND_DISCONNECT: u16 = 2;
+const COMMAND_TRIM: u16 = 4;
+const COMMAND_WRITE_ZEROES: u16 = 6;
 const REQUEST_BYTES: usize = 28;
 const MAX_OPTIONS: usize = 8;
 const MAX_OPTION_BYTES: u32 = 8192;
@@ -152,8 +156,9 @@ impl Server {
     }
 
     pub fn poll_fds(&self, reads_writes: bool) -> impl Iterator<Item = PollFd<'_>> {
-        let clients = self.clients.values().filter(move |_| reads_writes).map(|client| client.socket.as_fd());
-        clients.chain([self.listener.as_fd()]).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
+        let clients = if reads_writes { self.clients.values() } else { btree_map::Values::default() };
+        let sockets = clients.map(|client| client.socket.as_fd());
+        sockets.chain([self.listener.as_fd()]).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
     }
 
     /// Returns whether QEMU has ended the connections to all of these images in order.
@@ -184,38 +189,20 @@ impl Server {
     /// Performs the handshake, and returns the image that the client has chosen.
     fn negotiate(&self, mut socket: Timed<'_>) -> io::Result<usize> {
         socket.write_all(GREETING)?;
+        // The client's flags are ignored.
         socket.read_exact(&mut [0; 4])?;
+
         for _ in 0..MAX_OPTIONS {
-            let mut header = [0; 16];
-            socket.read_exact(&mut header)?;
-            let option = u32::from_be_bytes(field(&header, 8));
-            let bytes = u32::from_be_bytes(field(&header, 12));
-            let mut data = vec![0; if bytes <= MAX_OPTION_BYTES { bytes as usize } else { return Err(invalid()) }];
-            socket.read_exact(&mut data)?;
-            let reply = |kind: u32, parts: &[&[u8]]| {
-                let bytes = u32::try_from(parts.concat().len()).expect("replies are small");
-                [
-                    &OPTION_REPLY.to_be_bytes()[..],
-                    &option.to_be_bytes(),
-                    &kind.to_be_bytes(),
-                    &bytes.to_be_bytes(),
-                    &parts.concat(),
-                ]
-                .concat()
-            };
+            let (option, data) = read_option(&mut socket)?;
             if option != OPTION_GO {
-                socket.write_all(&reply(REPLY_UNSUPPORTED, &[]))?;
+                socket.write_all(&option_reply(option, REPLY_UNSUPPORTED, &[]))?;
                 continue;
             }
+
             let (length, rest) = data.split_first_chunk().ok_or_else(invalid)?;
             let name = rest.get(..u32::from_be_bytes(*length) as usize).ok_or_else(invalid)?;
             let image = self.images.iter().position(|image| image.name.as_bytes() == name).ok_or_else(invalid)?;
-            let export: [&[u8]; 3] =
-                [&INFO_EXPORT.to_be_bytes(), &self.images[image].bytes.to_be_bytes(), &EXPORT_FLAGS.to_be_bytes()];
-            let [least, preferred, most] = [1, 4096, MAX_PAYLOAD_BYTES].map(u32::to_be_bytes);
-            let sizes: [&[u8]; 4] = [&INFO_BLOCK_SIZE.to_be_bytes(), &least, &preferred, &most];
-            socket
-                .write_all(&[reply(REPLY_INFO, &export), reply(REPLY_INFO, &sizes), reply(REPLY_ACK, &[])].concat())?;
+            socket.write_all(&go_replies(&self.images[image]))?;
             return Ok(image);
         }
         Err(invalid())
@@ -248,6 +235,61 @@ impl Server {
             written.is_ok()
         });
     }
+}
+
+/// Reads one option of the handshake, and returns its number and its data.
+fn read_option(socket: &mut Timed<'_>) -> io::Result<(u32, Vec<u8>)> {
+    let mut header = [0; 16];
+    socket.read_exact(&mut header)?;
+    let option = u32::from_be_bytes(field(&header, 8));
+    let bytes = u32::from_be_bytes(field(&header, 12));
+    if bytes > MAX_OPTION_BYTES {
+        return Err(invalid());
+    }
+
+    let mut data = vec![0; bytes as usize];
+    socket.read_exact(&mut data)?;
+    Ok((option, data))
+}
+
+/// Encodes a reply to `option`, whose data consists of `parts`.
+fn option_reply(option: u32, kind: u32, parts: &[&[u8]]) -> Vec<u8> {
+    let data = parts.concat();
+    let bytes = u32::try_from(data.len()).expect("replies are small");
+    [&OPTION_REPLY.to_be_bytes()[..], &option.to_be_bytes(), &kind.to_be_bytes(), &bytes.to_be_bytes(), &data].concat()
+}
+
+/// Encodes the replies that accept `NBD_OPT_GO`: the image's size and flags, the block sizes, and the acknowledgement.
+fn go_replies(image: &ImageSpec) -> Vec<u8> {
+    let export: [&[u8]; 3] = [&INFO_EXPORT.to_be_bytes(), &image.bytes.to_be_bytes(), &EXPORT_FLAGS.to_be_bytes()];
+    let [least, preferred, most] = [1, 4096, MAX_PAYLOAD_BYTES].map(u32::to_be_bytes);
+    let sizes: [&[u8]; 4] = [&INFO_BLOCK_SIZE.to_be_bytes(), &least, &preferred, &most];
+    [
+        option_reply(OPTION_GO, REPLY_INFO, &export),
+        option_reply(OPTION_GO, REPLY_INFO, &sizes),
+        option_reply(OPTION_GO, REPLY_ACK, &[]),
+    ]
+    .concat()
+}
+
+/// Decodes the header of a request, which must lie inside the image. Returns `None` for `NBD_CMD_DISC`.
+fn decode_request(header: &[u8; REQUEST_BYTES], image: usize, spec: &ImageSpec) -> io::Result<Option<Write>> {
+    let magic = u32::from_be_bytes(field(header, 0));
+    let command = u16::from_be_bytes(field(header, 6));
+    let offset = u64::from_be_bytes(field(header, 16));
+    let bytes = u64::from(u32::from_be_bytes(field(header, 24)));
+
+    let kind = match (magic, command) {
+        (REQUEST, COMMAND_WRITE) if bytes <= MAX_PAYLOAD_BYTES.into() => Kind::Data,
+        (REQUEST, COMMAND_DISCONNECT) => return Ok(None),
+        (REQUEST, COMMAND_TRIM) => Kind::Discard,
+        (REQUEST, COMMAND_WRITE_ZEROES) => Kind::Zeros,
+        _ => return Err(invalid()),
+    };
+    if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > spec.bytes) {
+        return Err(invalid());
+    }
+    Ok(Some(Write { kind, extent: Extent { image, offset, bytes } }))
 }
 
 fn reply_to(ticket: Ticket) -> [u8; 16] {
@@ -287,34 +329,30 @@ impl Client {
             Err(rustix::io::Errno::AGAIN) => return Ok(true),
             Err(error) => return Err(error.into()),
         }
+
         let mut start = 0;
         let mut needed = 0;
         while let Some(header) = self.input[start..self.filled].first_chunk::<REQUEST_BYTES>() {
-            let offset = u64::from_be_bytes(field(header, 16));
-            let bytes = u64::from(u32::from_be_bytes(field(header, 24)));
-            let kind = match (u32::from_be_bytes(field(header, 0)), u16::from_be_bytes(field(header, 6))) {
-                (REQUEST, 1) if bytes <= MAX_PAYLOAD_BYTES.into() => Kind::Data,
-                (REQUEST, 2) => return Ok(false),
-                (REQUEST, 4) => Kind::Discard,
-                (REQUEST, 6) => Kind::Zeros,
-                _ => return Err(invalid()),
-            };
-            if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > spec.bytes) {
-                return Err(invalid());
-            }
-            let length = REQUEST_BYTES + if kind == Kind::Data { size(bytes) } else { 0 };
+            let Some(write) = decode_request(header, image, spec)? else { return Ok(false) };
+            let length = REQUEST_BYTES + if write.kind == Kind::Data { size(write.extent.bytes) } else { 0 };
             if start + length > self.filled {
                 needed = length;
                 break;
             }
             let ticket = Ticket { image, connection: self.number, cookie: field(header, 8) };
-            let write = Write { kind, extent: Extent { image, offset, bytes } };
             let data = &self.input[start + REQUEST_BYTES..start + length];
-            let is_flash = spec.name == FIRMWARE_VARIABLES;
-            let sector = data.try_into().ok().filter(|_| is_flash).map(|data| (offset, data));
+
             // Firmware writes its flash byte by byte, and QEMU sends the whole sector each time. When it compacts its
             // variables, almost all of some 500,000 writes change nothing, and a round trip for each would take minutes.
-            if sector.is_some() && sector == self.last_sector && self.pending == 0 && self.replies.is_empty() {
+            let sector = if spec.name == FIRMWARE_VARIABLES
+                && let Ok(sector) = data.try_into()
+            {
+                Some((write.extent.offset, sector))
+            } else {
+                None
+            };
+            let is_repetition = sector.is_some() && sector == self.last_sector;
+            if is_repetition && self.pending == 0 && self.replies.is_empty() {
                 Timed::new(&self.socket).write_all(&reply_to(ticket))?;
             } else {
                 self.pending += 1;
@@ -323,6 +361,8 @@ impl Client {
             }
             start += length;
         }
+
+        // Move an incomplete request to the front of the buffer, and make room for the rest of it.
         if start > 0 {
             self.input.copy_within(start..self.filled, 0);
             self.filled -= start;

@@ -58,12 +58,13 @@ impl Primary<'_> {
 
     /// Withdraws the record, and continues from it if neither the standby nor the images have changed.
     pub(super) fn continue_after_orderly_stop(&mut self) {
-        // A start repeats this, and fails with the error.
+        // An error can be ignored here, because a start repeats the withdrawal and fails with that error.
         let Ok(Some(stop)) = self.withdraw_orderly_stop() else { return };
         let is_current = self.order().is_some_and(|order| order.standby == stop.standby);
         if !is_current || self.state.mirrors.is_some() || self.source.is_some() {
             return;
         }
+
         let Ok(note) = self.note() else { return };
         let Ok(source) = Source::open(&self.directory(), &note) else { return };
         let stamp = source.stamp();
@@ -72,9 +73,11 @@ impl Primary<'_> {
         {
             return;
         }
+
         self.source = Some(source);
         self.state.stamp = self.state.stamp.take().or(stamp);
-        // Nothing is recorded about a successor.
+
+        // Nothing is recorded about a successor, so all of its chunks are dirty. The standby's come from the record.
         self.mark_all_dirty();
         let replica = &mut self.replicas[0];
         replica.lineage = stop.lineage;

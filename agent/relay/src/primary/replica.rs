@@ -218,6 +218,7 @@ impl Replica {
         let was_open = self.is_open();
         self.disconnect();
         self.backoff.record_failure();
+
         if was_open && self.order.is_standby_draining {
             // The guest would wait in vain for a host that is rebooting. This is no sign of a flapping connection.
             self.guard.invalidate();
@@ -225,11 +226,12 @@ impl Replica {
             self.guard.invalidate();
             self.backoff.record_fault();
         }
+
         let cause =
             blixard_cluster::pki::refusal(error).map_or_else(|| error.to_string(), |refusal| error_chain(&refusal));
         let address = self.order.address.as_ref().map(ToString::to_string).unwrap_or_default();
         let failing_for = self.backoff.failing_for();
-        // A new standby listens only once it has its order.
+        // A new standby listens only once it has its order, so the first failures are not shown as an error.
         if failing_for >= MAX_CONNECT_DELAY {
             self.error = Some(format!(
                 "cannot reach the standby's relay at {address}: {cause}\nhint: check that the host is up and that its \

@@ -169,19 +169,19 @@ fn step(
     if resync.is_blank {
         resync.differing.append(dirty);
     }
+
+    // Repairs begin once a batch of chunks differs or none is left to compare, and continue until none differs.
     let differing = resync.differing.count();
     resync.is_repairing = differing > 0 && (resync.is_repairing || differing >= BATCH_CHUNKS || dirty.count() == 0);
     let chunks = if resync.is_repairing { &mut resync.differing } else { dirty };
     let Some(range) = chunks.first() else {
         resync.is_finishing = true;
         // A precopy is no state that the volumes ever had, so the standby must not take it as complete.
-        link.send(
-            if link.tracking == Tracking::Untracked { Request::Ping } else { Request::Finish },
-            &[],
-            Purpose::Finish,
-        );
+        let request = if link.tracking == Tracking::Untracked { Request::Ping } else { Request::Finish };
+        link.send(request, &[], Purpose::Finish);
         return Ok(0);
     };
+
     let piece = source.piece(&range);
     let data = source.read(&piece)?;
     chunks.remove_before(piece.chunks.end);
@@ -189,6 +189,7 @@ fn step(
     if resync.is_repairing {
         unsynced.insert(piece.chunks.clone());
     }
+
     let (request, payload, purpose) = match (resync.is_repairing, digest(data)) {
         (false, digest) => (Request::Compare(piece.extent, digest), &[][..], Purpose::Compare(piece.chunks)),
         (true, None) => (Request::Zero(piece.extent), &[][..], Purpose::Repair(piece.chunks)),

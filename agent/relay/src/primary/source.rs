@@ -180,33 +180,40 @@ impl Stamp {
     }
 }
 
+/// Checks that `directory` has no image that is a symlink or a hidden file, and no subdirectory with data.
+fn check_copyable(directory: &Path, note: &Note) -> Result<(), SourceError> {
+    let entries = fs::read_dir(directory).map_err(|source| SourceError::Read { path: directory.to_owned(), source })?;
+    for entry in entries.flatten() {
+        let Ok(kind) = entry.file_type() else { continue };
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = entry.path();
+
+        let is_unsupported_image = note.images.contains(&name) && (kind.is_symlink() || name.starts_with('.'));
+        let is_data_directory = kind.is_dir()
+            && name != SCRATCH
+            && !is_reserved(&name)
+            && fs::read_dir(&path).is_ok_and(|mut files| files.next().is_some());
+        if is_unsupported_image || is_data_directory {
+            return Err(SourceError::Unsupported(path));
+        }
+    }
+    Ok(())
+}
+
 impl Source {
     /// Opens the images in `note`. It refuses a directory with data that a copy would leave behind.
     pub fn open(directory: &Path, note: &Note) -> Result<Self, SourceError> {
-        let failed = |path: PathBuf| move |source| SourceError::Read { path, source };
-        for entry in fs::read_dir(directory).map_err(failed(directory.to_owned()))?.flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let path = entry.path();
-            let has_files = || {
-                name != SCRATCH
-                    && !is_reserved(&name)
-                    && fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some())
-            };
-            let is_image = note.images.contains(&name);
-            if entry.file_type().is_ok_and(|kind| {
-                (kind.is_symlink() && is_image) || (kind.is_dir() && has_files()) || (is_image && name.starts_with('.'))
-            }) {
-                return Err(SourceError::Unsupported(path));
-            }
-        }
+        check_copyable(directory, note)?;
+
         let mut source = Self { directory: directory.to_owned(), images: Vec::new(), buffer: ChunkBuffer::new() };
         for name in &note.images {
             let path = directory.join(name);
-            let (bytes, file) =
-                open_direct(&path).and_then(|file| Ok((file.metadata()?.len(), file))).map_err(failed(path))?;
+            let opened = open_direct(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
+            let (bytes, file) = opened.map_err(|error| SourceError::Read { path, source: error })?;
             if source.images.len() == MAX_IMAGES || bytes > MAX_IMAGE_BYTES {
                 return Err(SourceError::TooLarge);
             }
+
             source.images.push(Image {
                 spec: ImageSpec { name: name.clone(), bytes },
                 file: Some(file),

@@ -49,6 +49,7 @@ impl Replica {
                 return false;
             }
         };
+
         let request = match write.kind {
             Kind::Data => Request::Write(write.extent),
             // The image has kept the data, and so does the copy.
@@ -56,6 +57,7 @@ impl Replica {
             Kind::Discard | Kind::Zeros => Request::Zero(write.extent),
         };
         link.guest_bytes += data.len() as u64;
+
         // Zeros can cover any size, so their number says nothing about the standby's work.
         let is_behind = write.kind == Kind::Data
             && self.guard.may_diverge()
@@ -66,6 +68,7 @@ impl Replica {
             Purpose::Guest(pending.clone())
         };
         link.send(request, data, purpose);
+
         self.unsynced.insert(source.chunks_of(write.extent));
         if let Some(resync) = &mut link.resync {
             resync.record_write();
@@ -90,6 +93,7 @@ impl Primary<'_> {
             (is_connected, primary.replicas.first().map(Replica::phase), primary.replicas.get(1).map(Replica::phase))
         };
         let before = phases(self);
+
         for index in 0..self.replicas.len() {
             if let Err(error) = self.receive_responses(index) {
                 self.lose_link(index, &error);
@@ -99,6 +103,7 @@ impl Primary<'_> {
         if let Some(server) = &mut self.guest.server {
             server.flush();
         }
+
         // The guest's writes leave before the next chunk is read.
         self.flush_links();
         for index in 0..self.replicas.len() {
@@ -108,6 +113,7 @@ impl Primary<'_> {
         }
         self.step_verification();
         self.flush_links();
+
         phases(self) != before
     }
 
@@ -165,44 +171,56 @@ impl Primary<'_> {
         Ok(())
     }
 
+    /// Completes the oldest pending request of a replica, to which `response` belongs.
     fn complete_request(&mut self, index: usize, response: &Response, receipt: Receipt) -> io::Result<()> {
         let replica = &mut self.replicas[index];
         let Some(link) = replica.connection.link_mut() else { return Ok(()) };
-        let is_expected = |(_, purpose): &(Instant, Purpose)| match purpose {
-            Purpose::Hello(_) => matches!(response, Response::Welcome(_)),
-            Purpose::Compare(_) | Purpose::Verify(_) => matches!(response, Response::Done | Response::Differs),
-            _ => *response == Response::Done,
+
+        let is_expected = match link.pending.front() {
+            Some((_, Purpose::Hello(_))) => matches!(response, Response::Welcome(_)),
+            Some((_, Purpose::Compare(_) | Purpose::Verify(_))) => {
+                matches!(response, Response::Done | Response::Differs)
+            }
+            Some(_) => *response == Response::Done,
+            None => false,
         };
-        if !link.pending.front().is_some_and(is_expected) {
+        if !is_expected {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the standby sent an unexpected response"));
         }
+
         if link.is_open
             && let Some(Durability::Synced(requests)) = receipt.durability
         {
             replica.unsynced.confirm(requests, link.sent);
             replica.position = receipt.proof.map(|proof| proof.position).unwrap_or_default();
         }
-        let differs = *response == Response::Differs;
+
         let (sent_at, purpose) = link.pending.pop_front().expect("the request was checked above");
         if let (Some(resync), Purpose::Guest(_) | Purpose::WriteBehind { .. }) = (&mut link.resync, &purpose) {
             resync.write_behind.complete(sent_at, Instant::now());
         }
+
+        let differs = *response == Response::Differs;
         match (purpose, response) {
             (Purpose::Hello(lineage), Response::Welcome(content)) => {
                 self.open_link(index, lineage, *content, receipt);
             }
             (Purpose::Guest(pending), _) => {
-                link.guest_bytes -= if pending.write.kind == Kind::Data { pending.write.extent.bytes } else { 0 };
+                if pending.write.kind == Kind::Data {
+                    link.guest_bytes -= pending.write.extent.bytes;
+                }
                 pending.complete(self.guest.server.as_mut());
             }
             (Purpose::WriteBehind { bytes, .. }, _) => link.guest_bytes -= bytes,
             (Purpose::Compare(chunks) | Purpose::Repair(chunks), _) => {
-                link.resync.iter_mut().for_each(|resync| resync.complete(differs.then(|| chunks.clone())));
+                if let Some(resync) = &mut link.resync {
+                    resync.complete(differs.then_some(chunks));
+                }
             }
             (Purpose::Verify(chunks), _) => {
-                link.verification
-                    .iter_mut()
-                    .for_each(|verification| verification.complete(differs.then(|| chunks.clone())));
+                if let Some(verification) = &mut link.verification {
+                    verification.complete(differs.then_some(chunks));
+                }
             }
             (Purpose::Finish, _) if link.tracking == Tracking::Untracked => {
                 link.resync = None;

@@ -120,9 +120,11 @@ impl Primary<'_> {
             Some(client) => self.begin_verification(client),
             None => self.follow_schedule(),
         }
+
         let verification = first_link(&mut self.replicas).and_then(|link| link.verification.as_mut());
         let Some(verification) = verification else { return };
         let Some(source) = &self.source else { return };
+
         let now = Instant::now();
         if now - verification.reported_at >= PROGRESS_INTERVAL {
             let remaining_bytes = (verification.remaining.count() * CHUNK_BYTES).min(source.bytes());
@@ -131,9 +133,12 @@ impl Primary<'_> {
                 verification.abandon();
             }
         }
+
         if verification.pending > 0 || verification.remaining.count() > 0 {
             return;
         }
+
+        // The round is over. A chunk also differs while a write is on its way, so compare it again after a pause.
         if verification.differing.count() > 0 && !verification.is_abandoned() {
             if now < *verification.pause_until.get_or_insert(now + ROUND_PAUSE) {
                 return;
@@ -146,13 +151,17 @@ impl Primary<'_> {
                 return;
             }
         }
+
         self.end_verification();
     }
 
     /// Returns the number of chunks, if they can be compared now.
     fn comparable_chunks(&self) -> Option<u64> {
         let is_in_sync = matches!(&self.replicas[..], [only] if matches!(only.guard, Guard::Held(_)) && only.is_open());
-        self.source.as_ref().filter(|_| is_in_sync && self.is_mirrored()).map(super::source::Source::chunks)
+        if !is_in_sync || !self.is_mirrored() {
+            return None;
+        }
+        Some(self.source.as_ref()?.chunks())
     }
 
     /// Returns whether a copy in sync is about to have a connection again, as after a handover. A request waits for that.
@@ -185,7 +194,9 @@ impl Primary<'_> {
 
     fn follow_schedule(&mut self) {
         let Some(interval) = self.worker.settings().compare_interval else { return };
-        // A sealed copy refuses requests, and a write that has failed halfway is a difference.
+
+        // A migration seals the copy, which then refuses requests. After a disk fault, a write that has failed halfway
+        // would count as a difference.
         let is_disturbed = self.worker.mailbox.lock().is_migrating || self.has_disk_fault();
         let chunks = self.comparable_chunks();
         let Some(link) = first_link(&mut self.replicas) else { return };
@@ -195,16 +206,19 @@ impl Primary<'_> {
             }
             return;
         }
+
         let Some(chunks) = chunks else { return };
         let last = if self.compared_at == Timestamp(0) { link.note.compared_at } else { self.compared_at };
         if last == Timestamp(0) {
             // The first interval begins with the first complete copy.
             return self.record_comparison();
         }
-        // A clock that was far ahead must not end the comparisons.
+        // The difference is absolute, because a time from a clock that was far ahead would otherwise end the
+        // comparisons.
         if Duration::from_millis(wall_clock::now().abs_diff(last.0)) < interval || is_disturbed {
             return;
         }
+
         let turn = lock(&self.worker.shared.comparison_turn);
         if Arc::strong_count(&turn) == 1 {
             link.verification = Some(Verification::new(Requester::Schedule { _turn: Arc::clone(&turn) }, chunks, 0));
@@ -223,12 +237,16 @@ impl Primary<'_> {
 
     fn end_verification(&mut self) {
         let verification = first_link(&mut self.replicas).and_then(|link| link.verification.take());
-        let Some((mut verification, source)) = verification.zip(self.source.as_ref()) else { return };
+        let Some(mut verification) = verification else { return };
+        let Some(source) = &self.source else { return };
         if verification.is_abandoned() {
             return;
         }
+
+        // A chunk that the guest has written during the last round counts as busy rather than as differing.
         let busy = verification.differing.count_shared(&verification.written);
         let differing = verification.differing.count() - busy;
+
         let mut images = BTreeSet::new();
         let mut chunks = verification.differing.clone();
         while let Some(Range { start, .. }) = chunks.first() {
@@ -237,6 +255,7 @@ impl Primary<'_> {
             }
             chunks.remove_before(start + 1);
         }
+
         let [differing_bytes, busy_bytes] = [differing, busy].map(|chunks| (chunks * CHUNK_BYTES).min(source.bytes()));
         let comparison =
             Comparison { total_bytes: source.bytes(), differing_bytes, busy_bytes, differing_images: images };
@@ -248,15 +267,20 @@ impl Primary<'_> {
         } else {
             tracing::info!(instance = %self.worker.instance, busy_bytes, "a copy matches its volumes");
         }
+
         verification.respond(&Response::Verified(comparison));
         self.record_comparison();
     }
 
     pub(super) fn step_verification(&mut self) {
-        let is_due = |verification: &&mut Verification| verification.next_step().is_some_and(|at| at <= Instant::now());
         let Some(link) = first_link(&mut self.replicas) else { return };
         let Some(source) = &mut self.source else { return };
-        let Some(verification) = link.verification.as_mut().filter(is_due) else { return };
+        let Some(verification) = &mut link.verification else { return };
+        let is_due = verification.next_step().is_some_and(|at| at <= Instant::now());
+        if !is_due {
+            return;
+        }
+
         let piece = source.piece(&verification.remaining.first().expect("a step is due"));
         let digest = match source.read(&piece) {
             Ok(data) => digest(data),
@@ -270,6 +294,7 @@ impl Primary<'_> {
                 return self.record_comparison();
             }
         };
+
         verification.remaining.remove_before(piece.chunks.end);
         verification.pending += 1;
         if verification.is_scheduled() && !piece.is_hole {

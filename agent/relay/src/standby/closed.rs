@@ -33,7 +33,12 @@ impl Copy {
 
     fn describe(&self, name: Lineage) -> Option<Closed> {
         let stored = self.stored();
-        let lineage = stored.lineage.filter(|_| !stored.is_lent)?;
+        // The hypervisor of a live migration may have written to a lent copy, so its state is unknown.
+        if stored.is_lent {
+            return None;
+        }
+
+        let lineage = stored.lineage?;
         let images = fingerprints(&self.images(), stored.images.iter().map(|image| &image.name));
         Some(Closed { name, lineage, is_partial: stored.record.content == Content::Partial, images })
     }

@@ -124,8 +124,8 @@ struct Encoded {
 
 impl From<Stored> for Encoded {
     fn from(mut stored: Stored) -> Self {
-        let is_partial = stored.record.content == Content::Partial;
-        Self { undo_at: stored.record.complete_at.take_if(|_| is_partial), stored }
+        let undo_at = if stored.record.content == Content::Partial { stored.record.complete_at.take() } else { None };
+        Self { undo_at, stored }
     }
 }
 
@@ -163,7 +163,7 @@ impl Copy {
             Err(source) => return Err(CopyError::Read { path, source }),
             Ok(bytes) => match serde_json::from_slice::<Encoded>(&bytes) {
                 Ok(encoded) => encoded.into(),
-                // A later release may have written it.
+                // The record is valid JSON, so a later release may have written it.
                 Err(source) if source.is_data() => return Err(CopyError::Record { path, source }),
                 Err(_) => {
                     is_unrecorded = true;
@@ -171,6 +171,7 @@ impl Copy {
                 }
             },
         };
+
         let images = worker.settings().volumes.standby_images(&worker.instance);
         let closed = stored.closed.clone();
         let mut copy = Self {
@@ -183,6 +184,7 @@ impl Copy {
             is_unrecorded,
             closed,
         };
+
         if copy.is_damaged() {
             copy.forget(worker);
         } else if copy.record().has_lost_writes(worker.boot) {
@@ -362,8 +364,11 @@ impl Copy {
         let names = self.stored.images.iter().map(|image| &image.name);
         let is_unchanged = handoff.as_ref().is_some_and(|handoff| handoff.describes(&self.images, names));
         worker.replace_handoff(handoff);
+
         self.update(|stored| {
-            stored.lineage = stored.lineage.filter(|_| is_unchanged);
+            if !is_unchanged {
+                stored.lineage = None;
+            }
             stored.is_lent = false;
         })
     }
@@ -384,8 +389,11 @@ impl Copy {
 
     /// Returns what this host must remember of a replica that has just been sealed, in case it is promoted.
     pub fn handoff(&self) -> Option<Handoff> {
-        let lineage =
-            self.stored.lineage.filter(|_| self.record().content == Content::Sealed && !self.stored.is_temporary)?;
+        if self.record().content != Content::Sealed || self.stored.is_temporary {
+            return None;
+        }
+
+        let lineage = self.stored.lineage?;
         let names: Vec<_> = self.stored.images.iter().map(|image| image.name.clone()).collect();
         Handoff::of_sealed(self.record().attempt, lineage, &self.images, &names)
     }
@@ -425,27 +433,36 @@ impl Copy {
         if volumes.set_aside_if_damaged(instance, &note)? {
             return Ok(true);
         }
-        if self.record().attempt == order.attempt && self.stored.lineage.is_some() {
-            if order.copy.is_current() {
-                volumes.remove_superseded(instance, &note, None).map_err(CopyError::Remove)?;
-            }
-            return Ok(true);
+
+        let has_copy_of_attempt = self.record().attempt == order.attempt && self.stored.lineage.is_some();
+        if !has_copy_of_attempt {
+            self.adopt_volumes(worker, note, order.mode)?;
+        } else if order.copy.is_current() {
+            volumes.remove_superseded(instance, &note, None).map_err(CopyError::Remove)?;
         }
+        Ok(true)
+    }
+
+    /// Moves the superseded volumes in `note` into the copy, and records them as complete if all of them were there.
+    fn adopt_volumes(&mut self, worker: &Worker, note: Note, mode: CopyMode) -> Result<(), CopyError> {
+        let volumes = &worker.settings().volumes;
+        let instance = &worker.instance;
+
+        // These may be the only volumes left. They are recorded as remains first, so that an interruption does not let
+        // them be deleted.
         self.create().map_err(self.error())?;
-        // These may be the only volumes left, so an interruption must not let them be deleted.
         self.update(|stored| *stored = Stored { has_remains: true, note: note.clone(), ..Stored::default() })?;
+
         let source = volumes.path(&instance.to_string());
-        let spec = |name: &String| {
-            let file = fs::symlink_metadata(source.join(name)).ok().filter(fs::Metadata::is_file)?;
-            Some(ImageSpec { name: name.clone(), bytes: file.len() })
-        };
-        let images: Option<Vec<_>> = note.images.iter().map(spec).collect();
+        let images: Option<Vec<_>> = note.images.iter().map(|name| image_spec(&source, name)).collect();
         volumes.remove_superseded(instance, &note, Some(&self.images())).map_err(self.error())?;
         self.sync()?;
-        // After an interruption, some images have been moved before, and it is unknown which.
-        let Some(images) = images.filter(|images| !images.is_empty()) else { return Ok(true) };
+
+        // After an interruption, some images have been moved before, and it is unknown which. The copy then stays
+        // incomplete.
+        let Some(images) = images.filter(|images| !images.is_empty()) else { return Ok(()) };
+
         let written_at = self.modified_at();
-        let is_temporary = order.mode == CopyMode::Move;
         let files = identities(&self.images(), &images);
         let handoff = worker.replace_handoff(None).filter(|handoff| handoff.describes(&self.images, &note.images));
         self.update(|stored| {
@@ -458,9 +475,8 @@ impl Copy {
             stored.files = files;
             stored.images = images;
             stored.note = note;
-            stored.is_temporary = is_temporary;
-        })?;
-        Ok(true)
+            stored.is_temporary = mode == CopyMode::Move;
+        })
     }
 
     /// Turns the sealed copy of `attempt` into the instance's volumes of generation `since`, unless it already is.
@@ -490,6 +506,12 @@ impl Copy {
 
 fn write_record(directory: &Path, stored: Stored) -> io::Result<()> {
     durable::replace(&directory.join(RECORD), &serde_json::to_vec(&Encoded::from(stored))?)
+}
+
+/// Describes the image `name` in `directory`, if it is a regular file.
+fn image_spec(directory: &Path, name: &str) -> Option<ImageSpec> {
+    let file = fs::symlink_metadata(directory.join(name)).ok().filter(fs::Metadata::is_file)?;
+    Some(ImageSpec { name: name.to_owned(), bytes: file.len() })
 }
 
 /// Returns the identities of the `images` in `directory`.

@@ -137,6 +137,7 @@ impl Session {
         self.target.flusher.check().map_err(|error| copy.lose_writes(error))?;
         copy.check_note()?;
         self.channel.receive()?;
+
         let mut responses = Vec::new();
         if self.target.images.iter().any(|image| image.undo.is_some()) {
             for (request, payload) in self.stage_batch(copy)? {
@@ -146,9 +147,12 @@ impl Session {
         while let Some((request, payload)) = self.channel.next()? {
             responses.push((self.target.execute(copy, request, payload)?, self.target.receipt(request)));
         }
+
+        // Writes that must be durable are synced before any response acknowledges them.
         for image in std::mem::take(&mut self.target.unsynced) {
             self.target.images[image].file.sync_data().map_err(|error| copy.lose_writes(error))?;
         }
+
         if !responses.is_empty() {
             self.used_at = now();
         } else if self.used_at.1.elapsed() > IDLE_TIMEOUT {
@@ -192,12 +196,21 @@ impl Session {
     /// Ends the connection and syncs the copy. Returns the name of the copy's state, if it has one.
     pub fn close(mut self, copy: &mut Copy) -> Result<Option<Lineage>, CopyError> {
         drop(self.channel);
-        // Only the files that were open during a failed writeback learn of it.
+
+        // Sync through the session's own files, because only those that were open during a failed writeback learn of
+        // it.
         self.target.sync(copy)?;
         self.target.verify_while(copy, |unverified| !unverified.is_empty())?;
         copy.close(self.used_at.0)?;
-        let unchanged = self.confirmed_lineage.filter(|_| self.target.requests == 0);
-        Ok(unchanged.or((copy.record().content != Content::Partial).then_some(self.closed_lineage)))
+
+        if self.target.requests == 0 && self.confirmed_lineage.is_some() {
+            // Without a request, the copy is still in the state that the welcome has confirmed.
+            Ok(self.confirmed_lineage)
+        } else if copy.record().content == Content::Partial {
+            Ok(None)
+        } else {
+            Ok(Some(self.closed_lineage))
+        }
     }
 }
 
@@ -337,6 +350,7 @@ impl Target {
             self.flusher.notify(self.requests);
         }
         self.limit_undo(copy)?;
+
         match request {
             Request::Ping => {}
             _ if copy.record().content == Content::Sealed => return Err(SessionError::Sealed),
@@ -383,6 +397,7 @@ impl Target {
             }
             _ => return Err(SessionError::Invalid),
         }
+
         Ok(Response::Done)
     }
 
@@ -403,8 +418,9 @@ impl Target {
     }
 
     fn is_inside(&self, Extent { image, offset, bytes }: Extent) -> bool {
-        let end = offset.checked_add(bytes).filter(|_| bytes > 0);
-        self.images.get(image).zip(end).is_some_and(|(image, end)| end <= image.spec.bytes)
+        let Some(image) = self.images.get(image) else { return false };
+        let Some(end) = offset.checked_add(bytes) else { return false };
+        bytes > 0 && end <= image.spec.bytes
     }
 
     fn is_chunks(&self, extent: Extent) -> bool {
@@ -439,6 +455,7 @@ impl Target {
     fn compare(&mut self, extent: Extent, expected: Option<Digest>) -> io::Result<Response> {
         let Image { file, direct, undo, .. } = &mut self.images[extent.image];
         let end = extent.offset + extent.bytes;
+
         let mut offset = extent.offset;
         let mut found = None;
         while found.is_none() {
@@ -450,10 +467,15 @@ impl Target {
             found = image::digest(self.buffer.read(direct, offset, CHUNK_BYTES.min(end - offset))?);
             offset += CHUNK_BYTES;
         }
+
         if found == expected {
             return Ok(Response::Done);
         }
-        if let Some(undo) = undo.as_mut().filter(|_| expected.is_some()) {
+
+        // The primary will repair this chunk with data, so stage what that will overwrite.
+        if expected.is_some()
+            && let Some(undo) = undo
+        {
             undo.stage(file, extent.offset..end, Overwrite::Data, &mut self.buffer)?;
         }
         Ok(Response::Differs)
@@ -511,9 +533,13 @@ impl Image {
         if bytes < spec.bytes {
             file.set_len(spec.bytes)?;
         }
+
+        // During a resync, the undo log preserves the last complete copy's version of the image.
         let complete = copy.complete_images().iter().find(|image| image.name == spec.name);
-        let complete = complete.filter(|_| copy.record().content == Content::Partial);
-        let undo = complete.map(|complete| Undo::open(&copy.undo(), complete)).transpose()?;
+        let undo = match complete {
+            Some(complete) if copy.record().content == Content::Partial => Some(Undo::open(&copy.undo(), complete)?),
+            _ => None,
+        };
         Ok(Self { spec: spec.clone(), file, direct: open_direct(&path)?, undo })
     }
 }

@@ -42,10 +42,13 @@ impl Copy {
 
     /// Chooses the images that a resync from the volumes of `primary` overwrites.
     pub fn choose_base(&mut self, worker: &Worker, primary: &Note, mode: CopyMode) -> Result<(), CopyError> {
-        if let Some(reason) = self.stored().note.reason_to_keep(primary).filter(|_| self.is_worth_keeping()) {
+        if let Some(reason) = self.stored().note.reason_to_keep(primary)
+            && self.is_worth_keeping()
+        {
             self.set_aside(worker, reason)?;
         }
-        // A move's copy is deleted if the move ends.
+
+        // A move's copy is deleted if the move ends, so it must not consume a copy that was set aside.
         if mode != CopyMode::Move && self.is_empty() { self.reuse(worker, primary) } else { Ok(()) }
     }
 
@@ -79,6 +82,7 @@ impl Copy {
         let volumes = &worker.settings().volumes;
         volumes.mark_conflicts(&worker.instance, primary)?;
         let Some(earlier) = volumes.reusable_copy(&worker.instance, primary) else { return Ok(()) };
+
         let images: Vec<_> =
             earlier.images.iter().map(|(name, bytes)| ImageSpec { name: name.clone(), bytes: *bytes }).collect();
         let mut record = CopyRecord::default();
@@ -88,9 +92,12 @@ impl Copy {
             record.complete(None, earlier.set_aside.at);
         }
         let files = identities(&earlier.path, &images);
+
         self.create().map_err(self.error())?;
         self.remove_undo()?;
-        // A record without its images is forgotten, whereas images without a record would lose their date.
+
+        // The record is written before the images are moved. After a crash in between, a record without its images is
+        // forgotten, whereas images without a record would lose their date.
         self.update(|stored| {
             *stored = Stored { record, images, files, note: earlier.note.clone(), ..Stored::default() }
         })?;
