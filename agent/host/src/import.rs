@@ -138,17 +138,19 @@ pub fn prepare_import(
 ) -> Result<PreparedImport, ImportError> {
     let image = &request.image;
     let is_name = (1..=MAX_IMAGE_NAME_BYTES).contains(&image.len()) && !image.contains(char::is_control);
-    // The options of a VM with a disk image can name no other file.
+    // The options of a VM with a disk image can name only `.img` files, so it could not use any other whole disk.
     let is_declarable =
         request.selection != Selection::WholeDisk || Path::new(image).extension() == Some("img".as_ref());
     if !is_name || !is_declarable || !VolumeDir::is_volume(image, u64::MAX) {
         return Err(ImportError::Image(image.clone()));
     }
+
     let lock = volumes.lock_instance(instance).map_err(ImportError::Volumes)?;
     let target = volumes.path(&instance.to_string()).join(image);
     if !request.replaces && target.symlink_metadata().is_ok() {
         return Err(ImportError::Exists(target));
     }
+
     volumes.create_area(instance, owner).map_err(ImportError::Volumes)?;
     let workspace = Workspace { directory: &volumes.work_area(instance), progress };
     let (file, contents) = workspace.unless_cancelled(build(&workspace, request)).map_err(|source| {
@@ -158,6 +160,7 @@ pub fn prepare_import(
     if !VolumeDir::is_volume(image, contents.bytes) {
         return Err(ImportError::Image(image.clone()));
     }
+
     Ok(PreparedImport {
         contents,
         target,
@@ -222,6 +225,7 @@ fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Co
     let ImportRequest { source: path, selection, size_mib, .. } = request;
     let source = open(path).map_err(SourceError::Read)?;
     let kind = source.metadata().map_err(SourceError::Read)?.file_type();
+
     if kind.is_dir() {
         if *selection != Selection::FileSystem {
             let option = if matches!(selection, Selection::Partition(_)) { "--partition" } else { "--whole-disk" };
@@ -231,6 +235,7 @@ fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Co
         let contents = directory::build(workspace, path, *size_mib, &file)?;
         return Ok((file, contents));
     }
+
     if size_mib.is_some() {
         return Err(SourceError::Option { option: "--size", applies_to: "a directory" });
     }
@@ -238,8 +243,10 @@ fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Co
         let what = if source.is_terminal() { "a terminal" } else { "a character device" };
         return Err(SourceError::Unsupported { what, hint: "specify a file, block device, pipe or directory".into() });
     }
+
     let is_pipe = kind.is_fifo() || kind.is_socket();
-    disk::build(workspace, &source, is_pipe, (!is_pipe && !is_stdin(path)).then_some(path), *selection)
+    let rereadable_path = if is_pipe || is_stdin(path) { None } else { Some(path.as_path()) };
+    disk::build(workspace, &source, is_pipe, rereadable_path, *selection)
 }
 
 fn open(path: &Path) -> io::Result<File> {

@@ -326,41 +326,55 @@ impl VolumeDir {
         note: Option<&Note>,
         next: Option<&[DeclaredVolume]>,
     ) -> Result<Option<BTreeSet<String>>, VolumesError> {
+        let next = next.unwrap_or_default();
+        let previous = note.and_then(|note| note.declared.as_deref()).unwrap_or_default();
+        let is_staged = name.starts_with('.');
+
         let path = self.path(name);
-        let lists = [next, note.and_then(|note| note.declared.as_deref())];
-        let counts = |image: &str, file: &fs::Metadata| {
-            match lists.into_iter().flatten().find_map(|list| declared_volumes::find(list, image)) {
-                _ if note.is_some_and(|note| note.images.contains(image)) => file.len() > 0,
+        let images = Self::matching_files(&path, |image, file| {
+            if note.is_some_and(|note| note.images.contains(image)) {
+                return file.len() > 0;
+            }
+            match declared_volumes::find(next, image).or_else(|| declared_volumes::find(previous, image)) {
                 // The runner has not formatted it yet; see `resize`. ZFS counts one block for an empty file.
-                Some(volume) if volume.auto_create && file.blocks() <= 1 && !name.starts_with('.') => false,
+                Some(volume) if volume.auto_create && file.blocks() <= 1 && !is_staged => false,
                 Some(_) => file.len() > 0,
                 None => is_image(image, file.len()),
             }
-        };
-        let look = || -> io::Result<BTreeSet<String>> {
-            let mut images = BTreeSet::new();
-            for entry in fs::read_dir(&path)? {
-                let entry = entry?;
-                let Ok(name) = entry.file_name().into_string() else { continue };
-                // A symlink may point to another disk, but the credentials link resolves to a file of this process.
-                let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
-                let is_credentials = is_link && fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc"));
-                if Self::is_runtime_disk(&name) || is_credentials {
-                    continue;
-                }
-                let file = if is_link { fs::metadata(entry.path()) } else { entry.metadata() };
-                if file.is_ok_and(|file| file.is_file() && counts(&name, &file)) {
-                    images.insert(name);
-                }
-            }
-            Ok(images)
-        };
-        match look() {
+        });
+
+        match images {
             Ok(images) => Ok(Some(images)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(BTreeSet::new())),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
             Err(source) => Err(VolumesError::Read { path, source }),
         }
+    }
+
+    /// Returns the names of the regular files in `directory` for which `is_match` is true. Follows symlinks, and skips
+    /// runtime disks and credentials.
+    fn matching_files(
+        directory: &Path,
+        is_match: impl Fn(&str, &fs::Metadata) -> bool,
+    ) -> io::Result<BTreeSet<String>> {
+        let mut names = BTreeSet::new();
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let Ok(name) = entry.file_name().into_string() else { continue };
+
+            // A symlink may point to another disk, but the credentials link resolves to a file of this process.
+            let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
+            let is_credentials = is_link && fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc"));
+            if Self::is_runtime_disk(&name) || is_credentials {
+                continue;
+            }
+
+            let file = if is_link { fs::metadata(entry.path()) } else { entry.metadata() };
+            if file.is_ok_and(|file| file.is_file() && is_match(&name, &file)) {
+                names.insert(name);
+            }
+        }
+        Ok(names)
     }
 }
 

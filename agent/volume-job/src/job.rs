@@ -154,19 +154,24 @@ impl Job {
         if !self.spec.operation().is_some_and(operations::needs_lock) {
             return Err(JobError::Killed);
         }
+
         let has_paused = self.recorder.record().has_paused_guest;
         if has_paused && self.state() != RunState::Stopped {
             wait_while_suspended(&self.instance);
             self.cluster.resume(&self.instance)?;
         }
         self.recorder.update(|record| record.has_paused_guest = false)?;
+
         let _lock = self.wait_for_lock(Duration::MAX)?;
         if self.progress.report().step == Step::Restarting {
             return self.resume_restart();
         }
+
         self.discard_replacement()?;
         self.operation().clean_up()?;
-        // The job may have been killed just after it had replaced the volumes.
+
+        // The job may have been killed just after it had replaced the volumes, which leaves a standby's copy out of
+        // sync.
         if matches!(
             self.spec.operation(),
             Some(
@@ -178,6 +183,7 @@ impl Job {
         ) {
             invalidate_copy(&self.config, &self.instance)?;
         }
+
         self.conclude_killed()
     }
 

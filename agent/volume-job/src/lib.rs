@@ -77,24 +77,38 @@ impl PreparedJob {
         let jobs = JobDir::new(&RunDir::new(&config.node.run_dir));
         let lock = jobs.lock(&id).map_err(RecordError)?;
         on_start();
+
         let Some(mut record) = jobs.read(&id).filter(|record| !record.job.is_finished()) else { return Ok(None) };
         let was_killed = record.job.state() != Some(JobState::Queued);
         record.job.state = JobState::Running.to_string();
         let spec = record.job.spec.clone().unwrap_or_default();
         let recorder = Recorder::new(jobs, id, lock, record)?;
+
         if spec.operation().is_some_and(VolumeOperation::is_of_repository) {
-            let config = config.clone();
-            let cluster = Cluster::new(socket);
-            let progress = Arc::clone(&recorder.progress);
-            let work = move || {
-                let job = RepositoryJob { config: &config, cluster: &cluster, progress: &progress };
-                if was_killed { Err(JobError::Killed) } else { job.perform(&spec) }
-            };
-            return Ok(Some(Self { recorder, work: Box::new(work) }));
+            return Ok(Some(Self::of_repository(config, socket, recorder, spec, was_killed)));
         }
+
         let job = Job::new(config, socket, &recorder, LocalOptions::default())?;
         let work = move || if was_killed { job.recover() } else { job.run() };
         Ok(Some(Self { recorder, work: Box::new(work) }))
+    }
+
+    /// Returns a job that concerns a whole repository. One that was killed has no cleanup, and only reports that.
+    fn of_repository(
+        config: &Config,
+        socket: &AgentSocket,
+        recorder: Arc<Recorder>,
+        spec: proto::VolumeJobSpec,
+        was_killed: bool,
+    ) -> Self {
+        let config = config.clone();
+        let cluster = Cluster::new(socket);
+        let progress = Arc::clone(&recorder.progress);
+        let work = move || {
+            let job = RepositoryJob { config: &config, cluster: &cluster, progress: &progress };
+            if was_killed { Err(JobError::Killed) } else { job.perform(&spec) }
+        };
+        Self { recorder, work: Box::new(work) }
     }
 }
 

@@ -106,41 +106,75 @@ impl<'a> Capture<'a> {
             freeze: None,
             warnings: Vec::new(),
         };
-        let parent = directory.parent().unwrap_or(directory);
-        let state = guest.state();
-        if state != RunState::Stopped {
-            // A guest that is paused already needs this hold too, because the other one may end.
-            let qmp_socket = if let RunState::Running { qmp_socket } = state { qmp_socket } else { None };
-            let mut freeze = qmp_socket.as_ref().and_then(|socket| Freeze::begin(directory, socket));
-            capture.warnings.extend(freeze.as_ref().and_then(Freeze::warning));
-            let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(directory, parent));
-            let images: Vec<_> = capture.files.keys().cloned().collect();
-            let taken = socket.map(|socket| Snapshot::take(directory, &socket, &images, tracking, Priority::Snapshot));
-            capture.snapshot = match taken {
-                None | Some(Err(SnapshotError::NotRaw)) => None,
-                Some(taken) => Some(taken?),
-            };
-            if capture.snapshot.is_none() {
-                // A request that fails may still have paused the guest.
-                capture.has_paused = true;
-                guest.set_paused(true).map_err(|reason| OperationError::Guest { action: "pause", reason })?;
-                freeze.iter_mut().for_each(Freeze::release);
-                capture.freeze = freeze;
-            } else {
-                capture.warnings.extend(freeze.as_mut().and_then(Freeze::thaw));
+
+        // A guest that is paused already is paused again, because the hold that has paused it may end.
+        match guest.state() {
+            RunState::Stopped => {}
+            RunState::Paused => capture.snapshot_or_pause(directory, None, purpose, tracking)?,
+            RunState::Running { qmp_socket } => {
+                capture.snapshot_or_pause(directory, qmp_socket.as_deref(), purpose, tracking)?;
             }
         }
+
+        // Without a snapshot in QEMU, a running guest would write to the files while they are read.
         capture.state = Some(guest.state());
         if capture.snapshot.is_none() && matches!(capture.state, Some(RunState::Running { .. })) {
             return Err(OperationError::Changed);
         }
-        let is_exported = |image: &str| capture.snapshot.as_ref().is_some_and(|snapshot| snapshot.has(image));
-        let frozen = capture.files.iter().filter(|(image, _)| !is_exported(image));
-        capture.frozen = frozen.map(|(image, file)| (image.clone(), last_change(file))).collect();
+
+        // The images that QEMU does not export are read directly, so `finish` must confirm that they have not changed.
+        for (image, file) in &capture.files {
+            let is_exported = capture.snapshot.as_ref().is_some_and(|snapshot| snapshot.has(image));
+            if !is_exported {
+                capture.frozen.insert(image.clone(), last_change(file));
+            }
+        }
+
         if capture.has_paused && purpose == Purpose::Backup {
-            capture.switch_to_local_copies(parent, progress)?;
+            capture.switch_to_local_copies(directory.parent().unwrap_or(directory), progress)?;
         }
         Ok(capture)
+    }
+
+    /// Preserves the disks of a guest that is not stopped, with a snapshot in QEMU or else by pausing the guest. Its
+    /// file systems are frozen at that moment, if it runs a guest agent.
+    fn snapshot_or_pause(
+        &mut self,
+        directory: &Path,
+        qmp_socket: Option<&str>,
+        purpose: Purpose,
+        tracking: Option<&Tracking>,
+    ) -> Result<(), OperationError> {
+        let mut freeze = qmp_socket.and_then(|socket| Freeze::begin(directory, socket));
+        self.warnings.extend(freeze.as_ref().and_then(Freeze::warning));
+
+        // A local snapshot with reflinks does without QEMU, because the guest is paused only until the files are
+        // cloned.
+        let parent = directory.parent().unwrap_or(directory);
+        if let Some(socket) = qmp_socket
+            && (purpose == Purpose::Backup || !supports_reflinks(directory, parent))
+        {
+            let images: Vec<_> = self.files.keys().cloned().collect();
+            match Snapshot::take(directory, socket, &images, tracking, Priority::Snapshot) {
+                Ok(snapshot) => {
+                    self.snapshot = Some(snapshot);
+                    self.warnings.extend(freeze.as_mut().and_then(Freeze::thaw));
+                    return Ok(());
+                }
+                // QEMU cannot export the image as it is stored, so the guest must be paused.
+                Err(SnapshotError::NotRaw) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+
+        // The flag is set first, because a request that fails may still have paused the guest.
+        self.has_paused = true;
+        self.guest.set_paused(true).map_err(|reason| OperationError::Guest { action: "pause", reason })?;
+        if let Some(freeze) = &mut freeze {
+            freeze.release();
+        }
+        self.freeze = freeze;
+        Ok(())
     }
 
     /// Copies the files next to the volumes and resumes the guest. Without room for that, the guest stays paused.
@@ -190,7 +224,7 @@ impl<'a> Capture<'a> {
 
     /// Returns an image's own file, if nothing writes to it.
     pub fn frozen_file(&self, image: &str) -> Option<&File> {
-        self.files.get(image).filter(|_| self.frozen.contains_key(image))
+        if self.frozen.contains_key(image) { self.files.get(image) } else { None }
     }
 
     /// Releases the guest, after all images have been read.

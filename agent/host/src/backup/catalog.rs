@@ -136,6 +136,37 @@ pub struct Backup<'a> {
     pub metadata: &'a BackupMetadata,
 }
 
+impl Backup<'_> {
+    /// Returns whether the backup with this `sequence` number and `name` may be newer than this one.
+    fn may_be_older_than(self, sequence: u64, name: &str) -> bool {
+        // Without a sequence number, as after a downgrade, only the name suggests that a backup is newer.
+        if sequence == 0 { name > self.name } else { sequence > self.metadata.sequence }
+    }
+
+    /// Returns this backup, followed by the `candidates` that a user could mean instead: the latest of each set of
+    /// other volumes, or one that may be newer. The candidates are ordered oldest first.
+    fn with_rivals(self, candidates: &[Self]) -> Vec<Self> {
+        let mut rivals = vec![self];
+        for backup in candidates.iter().rev() {
+            let has_other_volumes = rivals.iter().all(|rival| backup.metadata.competes_with(rival.metadata));
+            let may_be_newer = self.may_be_older_than(backup.metadata.sequence, backup.name);
+            if has_other_volumes || (may_be_newer && rivals.len() == 1) {
+                rivals.push(*backup);
+            }
+        }
+        rivals
+    }
+
+    /// Returns the backup's name and host, and its cluster unless that is `own_cluster`.
+    fn describe(self, own_cluster: Option<ClusterId>) -> String {
+        let Self { name, metadata } = self;
+        match metadata.other_cluster(own_cluster) {
+            Some(other) => format!("{name} ({} of cluster {other:.8})", metadata.node),
+            None => format!("{name} ({})", metadata.node),
+        }
+    }
+}
+
 impl Entry {
     pub fn new(name: String, metadata: BackupMetadata) -> Self {
         Self { name, sequence: metadata.sequence, metadata: Ok(metadata) }
@@ -259,6 +290,8 @@ impl Catalog {
         if let Some(name) = name {
             return self.readable(self.find(name)?);
         }
+
+        // Backups of replaced volumes are candidates only if there are no others.
         let mut candidates = self.without_other_lineages(cluster);
         let is_in_use = |backup: &Backup<'_>| backup.metadata.volume_ids().is_disjoint(replaced);
         if candidates.iter().any(is_in_use) {
@@ -267,30 +300,20 @@ impl Catalog {
         let Some(latest) = candidates.last().copied() else {
             return self.readable(self.entries.last().ok_or_else(|| self.empty())?);
         };
-        // Without a sequence number, as after a downgrade, only the name suggests that a backup is newer.
-        let may_be_newer = |sequence, name: &str| match sequence {
-            0 => name > latest.name,
-            sequence => sequence > latest.metadata.sequence,
-        };
-        for entry in self.entries.iter().filter(|entry| may_be_newer(entry.sequence, &entry.name)) {
-            self.readable(entry)?;
-        }
-        let mut rivals = vec![latest];
-        for backup in candidates.into_iter().rev() {
-            let is_other = rivals.iter().all(|rival| backup.metadata.competes_with(rival.metadata));
-            if is_other || rivals.len() == 1 && may_be_newer(backup.metadata.sequence, backup.name) {
-                rivals.push(backup);
+
+        // An unreadable entry that may be newer is an error, because a restore must not silently use older data.
+        for entry in &self.entries {
+            if latest.may_be_older_than(entry.sequence, &entry.name) {
+                self.readable(entry)?;
             }
         }
-        if rivals.len() == 1 {
-            return Ok(latest);
+
+        let rivals = latest.with_rivals(&candidates);
+        if rivals.len() > 1 {
+            let described = rivals.iter().take(MAX_LISTED).map(|rival| rival.describe(cluster)).collect();
+            return Err(ChoiceError::Ambiguous { location: self.location.clone(), latest: described });
         }
-        let describe = |Backup { name, metadata }: &Backup<'_>| match metadata.other_cluster(cluster) {
-            Some(other) => format!("{name} ({} of cluster {other:.8})", metadata.node),
-            None => format!("{name} ({})", metadata.node),
-        };
-        let latest = rivals.iter().take(MAX_LISTED).map(describe);
-        Err(ChoiceError::Ambiguous { location: self.location.clone(), latest: latest.collect() })
+        Ok(latest)
     }
 
     /// Returns the latest backup if [`Self::choose`] has passed over it for `chosen`, because its volumes were replaced.

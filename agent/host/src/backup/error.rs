@@ -129,6 +129,11 @@ impl OperationError {
         move |source| Self::Write { path: path.clone(), source }
     }
 
+    /// Returns the error for a damaged image of `backup`. The `reason` continues a sentence about the image.
+    pub(crate) fn damaged_image(backup: &str, image: &str, reason: &str) -> Self {
+        Self::Damaged { name: backup.to_owned(), reason: format!("{} {reason}", image.escape_debug()) }
+    }
+
     pub fn copying(image: &str) -> impl Fn(CopyError) -> Self {
         move |source| match source {
             CopyError::Cancelled(cancelled) => Self::Cancelled(cancelled),

@@ -17,6 +17,22 @@ const MAX_ENTRIES: usize = 1000;
 /// Returns a warning for each volume in or beyond `directory` that is neither among `images` nor `excluded`, and
 /// for each exclusion that matches nothing.
 pub fn warnings(directory: &Path, note: &Note, images: &BTreeSet<String>, excluded: &[String]) -> Vec<String> {
+    let mut reasons = reasons_to_leave_out(directory, note);
+
+    let mut warnings = Vec::new();
+    for image in excluded {
+        if reasons.remove(image).is_none() && !directory.join(image).exists() {
+            warnings.push(format!("backups.exclude lists {image:?}, but the VM has no such volume"));
+        }
+    }
+
+    reasons.retain(|image, _| !images.contains(image));
+    warnings.extend(reasons.into_iter().map(|(image, reason)| format!("{image:?} was left out, because {reason}")));
+    warnings
+}
+
+/// Returns the instance's possible volumes, each with the reason that applies if a backup does not contain it.
+fn reasons_to_leave_out(directory: &Path, note: &Note) -> BTreeMap<String, &'static str> {
     let mut reasons = BTreeMap::new();
     let elsewhere = "it is hidden, or not directly in the instance's directory";
     match &note.declared {
@@ -28,28 +44,30 @@ pub fn warnings(directory: &Path, note: &Note, images: &BTreeSet<String>, exclud
         }
         None => reasons.extend(nested_images(directory).into_iter().map(|image| (image, elsewhere))),
     }
-    let links = fs::read_dir(directory).into_iter().flatten().flatten().filter(|entry| entry.path().is_symlink());
-    let links =
-        links.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| !RUNTIME_DISKS.contains(&&**name));
-    for image in reasons.keys().chain(note.volumes.keys()).cloned().chain(links).collect::<Vec<_>>() {
-        match fs::metadata(directory.join(&image)) {
-            Ok(file) if file.file_type().is_block_device() => reasons.insert(image, "it is a block device"),
-            Ok(file) if file.is_file() && (file.len() == 0 || !image.contains('/') && !image.starts_with('.')) => {
-                reasons.insert(image, "it holds no volume yet")
-            }
-            Ok(_) => None,
-            Err(_) => reasons.insert(image, "it is missing"),
-        };
-    }
-    let mut warnings = Vec::new();
-    for image in excluded {
-        if reasons.remove(image).is_none() && !directory.join(image).exists() {
-            warnings.push(format!("backups.exclude lists {image:?}, but the VM has no such volume"));
+
+    // Earlier volumes and symlinks may be volumes too.
+    let mut candidates: Vec<_> = reasons.keys().chain(note.volumes.keys()).cloned().collect();
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        if entry.path().is_symlink()
+            && let Ok(name) = entry.file_name().into_string()
+            && !RUNTIME_DISKS.contains(&name.as_str())
+        {
+            candidates.push(name);
         }
     }
-    reasons.retain(|image, _| !images.contains(image));
-    warnings.extend(reasons.into_iter().map(|(image, reason)| format!("{image:?} was left out, because {reason}")));
-    warnings
+
+    // The file itself may show a more specific reason.
+    for image in candidates {
+        let is_top_level_and_visible = !image.contains('/') && !image.starts_with('.');
+        let reason = match fs::metadata(directory.join(&image)) {
+            Ok(file) if file.file_type().is_block_device() => "it is a block device",
+            Ok(file) if file.is_file() && (file.len() == 0 || is_top_level_and_visible) => "it holds no volume yet",
+            Ok(_) => continue,
+            Err(_) => "it is missing",
+        };
+        reasons.insert(image, reason);
+    }
+    reasons
 }
 
 /// Returns the relative paths of the files below `directory` that look like images.
@@ -61,9 +79,12 @@ fn nested_images(directory: &Path) -> Vec<String> {
         for entry in fs::read_dir(directory.join(&prefix)).into_iter().flatten().flatten().take(budget) {
             budget -= 1;
             let path = format!("{prefix}{}", entry.file_name().to_string_lossy());
-            match entry.metadata().ok().filter(|_| !RUNTIME_DISKS.contains(&&*path) && !is_reserved(&path)) {
-                Some(file) if file.is_dir() && depth > 0 => pending.push((format!("{path}/"), depth - 1)),
-                Some(file) if file.is_file() && is_image(&path, file.len()) => found.push(path),
+            if RUNTIME_DISKS.contains(&path.as_str()) || is_reserved(&path) {
+                continue;
+            }
+            match entry.metadata() {
+                Ok(file) if file.is_dir() && depth > 0 => pending.push((format!("{path}/"), depth - 1)),
+                Ok(file) if file.is_file() && is_image(&path, file.len()) => found.push(path),
                 _ => {}
             }
         }

@@ -1,6 +1,7 @@
 //! What backups, snapshots and restores have in common: their context, their outcome, and the copy of live volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use blixard_model::types::{ClusterId, InstanceId, NodeName, Timestamp};
 
@@ -14,7 +15,7 @@ use super::targets::Store;
 use crate::volumes::VolumeDir;
 use crate::volumes::backup_history::{BackupHistory, TargetKind};
 use crate::volumes::copy::FileDisk;
-use crate::volumes::note::Note;
+use crate::volumes::note::{Note, VolumeId};
 use crate::volumes::progress::Progress;
 
 /// An operation on one instance's volumes on this host. One that changes anything needs [`VolumeDir::lock_instance`].
@@ -88,25 +89,21 @@ impl Operation<'_> {
         describe: impl FnOnce(&mut BackupMetadata),
     ) -> Result<Made, OperationError> {
         let note = self.update_note(|_| {})?;
-        let own = self.instance.to_string();
-        let directory = self.volumes.path(&own);
-        let denied =
-            || OperationError::Read { path: directory.clone(), source: std::io::ErrorKind::PermissionDenied.into() };
-        let mut images = self.volumes.disks(self.instance)?.ok_or_else(denied)?;
+        let directory = self.volumes.path(&self.instance.to_string());
+        let Some(mut images) = self.volumes.disks(self.instance)? else {
+            return Err(OperationError::Read { path: directory, source: io::ErrorKind::PermissionDenied.into() });
+        };
         let excluded = if purpose == Purpose::Backup { self.excluded } else { &[] };
         images.retain(|image| !excluded.contains(image));
-        let Some(first) = images.iter().find_map(|image| note.volumes.get(image)) else {
+        let Some(ids) = ids_of(&images, &note) else {
             return Err(OperationError::NoVolumes(directory));
         };
-        let id_of = |image: &String| match note.volumes.get(image) {
-            Some(volume) => volume.id.clone(),
-            None => first.id.of_small_disk(image),
-        };
-        let ids = images.iter().map(|image| (image.clone(), id_of(image))).collect();
         let mut warnings = left_out::warnings(&directory, &note, &images, excluded);
+
         let files = open_images(&directory, &images, self.guest)?;
         store.ensure_space(&files.values().collect::<Vec<_>>())?;
         let allocated = files.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum();
+
         self.progress.check()?;
         let mut capture = Capture::take(&directory, files, self.guest, purpose, store.tracking(), self.progress)?;
         if capture.has_paused() && purpose == Purpose::Backup {
@@ -114,11 +111,17 @@ impl Operation<'_> {
                 "the VM was paused for the whole backup, because its host has no room for a local copy".to_owned(),
             );
         }
-        let sizes = images.iter().map(|image| Ok((image.clone(), capture.disk(image)?.bytes())));
+
+        let mut sizes = BTreeMap::new();
+        for image in &images {
+            sizes.insert(image.clone(), capture.disk(image)?.bytes());
+        }
+        // Restored volumes have no generation until their next move.
+        let generation = if purpose == Purpose::Snapshot && note.since.0 > 0 { Some(note.since) } else { None };
         let mut metadata = BackupMetadata {
             instance: self.instance.clone(),
             node: self.node.clone(),
-            images: sizes.collect::<Result<_, OperationError>>()?,
+            images: sizes,
             sequence: 0,
             created_at: self.now,
             ids,
@@ -128,12 +131,27 @@ impl Operation<'_> {
             before_update: false,
             cluster: None,
             incremental: None,
-            // Restored volumes have no generation until their next move.
-            generation: Some(note.since).filter(|since| purpose == Purpose::Snapshot && since.0 > 0),
+            generation,
         };
         describe(&mut metadata);
+
         let metadata = store.write(name, metadata, &mut capture, self.progress)?;
         warnings.append(&mut capture.warnings);
         Ok(Made { entry: Entry::new(name.to_owned(), metadata), warnings })
     }
+}
+
+/// Returns the id under which each of `images` is stored, or `None` if none of them is a volume. A small disk has no id
+/// of its own, and derives one from the first volume.
+fn ids_of(images: &BTreeSet<String>, note: &Note) -> Option<BTreeMap<String, VolumeId>> {
+    let first = images.iter().find_map(|image| note.volumes.get(image))?;
+    let mut ids = BTreeMap::new();
+    for image in images {
+        let id = match note.volumes.get(image) {
+            Some(volume) => volume.id.clone(),
+            None => first.id.of_small_disk(image),
+        };
+        ids.insert(image.clone(), id);
+    }
+    Some(ids)
 }

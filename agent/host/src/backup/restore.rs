@@ -103,6 +103,7 @@ impl Operation<'_> {
         let metadata = backup.metadata;
         let staged = Staged::create(self.volumes, self.instance, owner)?;
         ensure_free(staged.path(), store.space_needed(backup, staged.path()).saturating_add(HOST_RESERVE_BYTES))?;
+
         let present = self.volumes.images(&own)?.unwrap_or_default();
         let current = if present.is_empty() {
             self.volumes.read_note(&own).unwrap_or_default()
@@ -111,29 +112,13 @@ impl Operation<'_> {
         };
         let ids = self.restored_ids(store, backup, &current)?;
         let names = current_names(&ids, &current);
-        self.progress.begin(Step::Copying, metadata.total_bytes());
-        let mut copies = Vec::new();
-        for (image, name) in &names {
-            let file = staged.create_image(name)?;
-            disable_copy_on_write(&file);
-            match store.read(backup, image, Some(&file), self.progress) {
-                Ok(checksum) => copies.push((image, checksum, file)),
-                Err(error) if self.cluster.is_some() => {
-                    return self.record_damage(store, backup, &error).and(Err(error));
-                }
-                // Only backups have a history.
-                Err(error) => return Err(error),
-            }
-        }
-        self.progress.begin(Step::Verifying, metadata.total_bytes());
-        for (image, checksum, file) in copies {
-            let verified = checksum.map(|checksum| verify_copy(&file, &checksum, self.progress));
-            verified.transpose().map_err(OperationError::copying(image))?;
-        }
-        // Whatever a host has under the name of a moved or copied instance is not that instance's data.
+
+        self.copy_and_verify(store, backup, &names, &staged)?;
+        // Files that a host has under the name of a moved or copied instance are not its data, so they are not kept.
         if role.is_in_place() {
             staged.carry_over()?;
         }
+
         staged.seal(|note| {
             if !role.is_in_place() {
                 // Without a generation, these count as volumes that an operator added, which the next start uses.
@@ -153,28 +138,91 @@ impl Operation<'_> {
                 Role::Copy => {}
             }
         })?;
+
         let mut warnings = Vec::new();
-        for image in present.iter().filter(|_| role.is_in_place()) {
-            let link = std::fs::read_link(self.volumes.path(&own).join(image));
-            if !names.values().any(|name| name == image) {
-                warnings.push(format!("{image:?} is not in {}, and keeps its current data", backup.name));
-            } else if let Ok(link) = link {
-                let link = link.to_string_lossy();
-                warnings.push(format!("{image:?} was a link to {link:?}, which is unchanged and no longer used"));
-            }
+        if role.is_in_place() {
+            warnings.extend(self.warnings_for_present_images(&present, &names, backup));
         }
-        let entries = std::fs::read_dir(staged.path()).into_iter().flatten().flatten();
-        let is_running = self.guest.state() != RunState::Stopped;
-        for entry in entries.filter(|entry| is_running && entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            warnings.push(format!(
-                "files that the VM created in {name:?} during the restore stay with the previous volumes"
-            ));
-        }
+        warnings.extend(self.warnings_for_subdirectories(&staged));
         if metadata.sequence == 0 {
             warnings.push("the backup is from a release without checksums, so only its sizes were checked".to_owned());
         }
         Ok(StagedRestore { staged, warnings })
+    }
+
+    /// Copies each image of a backup into `staged`, under the name that `names` gives it, and then reads the copies
+    /// back.
+    fn copy_and_verify(
+        &self,
+        store: &dyn Store,
+        backup: Backup<'_>,
+        names: &BTreeMap<String, String>,
+        staged: &Staged,
+    ) -> Result<(), OperationError> {
+        self.progress.begin(Step::Copying, backup.metadata.total_bytes());
+        let mut copies = Vec::new();
+        for (image, name) in names {
+            let file = staged.create_image(name)?;
+            disable_copy_on_write(&file);
+            match store.read(backup, image, Some(&file), self.progress) {
+                Ok(checksum) => copies.push((image, checksum, file)),
+                Err(error) => {
+                    // Only backups have a history that records damage. An operation on snapshots has no cluster.
+                    if self.cluster.is_some() {
+                        self.record_damage(store, backup, &error)?;
+                    }
+                    return Err(error);
+                }
+            }
+        }
+
+        self.progress.begin(Step::Verifying, backup.metadata.total_bytes());
+        for (image, checksum, file) in copies {
+            // A reflink has no checksum to verify.
+            if let Some(checksum) = checksum {
+                verify_copy(&file, &checksum, self.progress).map_err(OperationError::copying(image))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a warning for each `present` image that the restore does not replace, or of which it replaces only a
+    /// link.
+    fn warnings_for_present_images(
+        &self,
+        present: &BTreeSet<String>,
+        names: &BTreeMap<String, String>,
+        backup: Backup<'_>,
+    ) -> Vec<String> {
+        let directory = self.volumes.path(&self.instance.to_string());
+        let mut warnings = Vec::new();
+        for image in present {
+            if !names.values().any(|name| name == image) {
+                warnings.push(format!("{image:?} is not in {}, and keeps its current data", backup.name));
+            } else if let Ok(link) = std::fs::read_link(directory.join(image)) {
+                let link = link.to_string_lossy();
+                warnings.push(format!("{image:?} was a link to {link:?}, which is unchanged and no longer used"));
+            }
+        }
+        warnings
+    }
+
+    /// Returns a warning for each subdirectory that was carried over while the guest can still add files to it.
+    fn warnings_for_subdirectories(&self, staged: &Staged) -> Vec<String> {
+        if self.guest.state() == RunState::Stopped {
+            return Vec::new();
+        }
+
+        let mut warnings = Vec::new();
+        for entry in std::fs::read_dir(staged.path()).into_iter().flatten().flatten() {
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                warnings.push(format!(
+                    "files that the VM created in {name:?} during the restore stay with the previous volumes"
+                ));
+            }
+        }
+        warnings
     }
 
     /// Returns the name under which each image of a backup would be restored. Changes nothing.
@@ -237,14 +285,17 @@ impl Operation<'_> {
     pub fn stage_set_aside(&self, name: &str, role: Role, owner: &AccountIds) -> Result<StagedRestore, OperationError> {
         let source = self.volumes.set_aside_path(self.instance, name)?;
         let images = self.images_to_restore(name, role)?;
-        let kept = self.volumes.read_note(name).unwrap_or_default();
+        let source_note = self.volumes.read_note(name).unwrap_or_default();
         let staged = Staged::create(self.volumes, self.instance, owner)?;
+
         let mut shared = Vec::new();
         for image in &images {
             if self.volumes.is_preserved_elsewhere(self.instance, name, image)? {
                 shared.push(image);
             }
         }
+
+        // The whole directory is linked, so the images that are not restored must be removed again.
         staged.link_from(&source)?;
         for image in self.volumes.images(name)?.unwrap_or_default().difference(&images) {
             std::fs::remove_file(staged.path().join(image)).map_err(OperationError::writing(staged.path()))?;
@@ -252,24 +303,15 @@ impl Operation<'_> {
         for image in shared {
             self.replace_link_with_copy(&staged, image)?;
         }
-        // A volume that was renamed since is restored under its new name, unless the copy has another file of that name.
-        let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
-        let mut ids = BTreeMap::new();
-        for (image, volume) in kept.volumes.iter().filter(|(image, _)| images.contains(*image)) {
-            let renamed = current.image_of(&volume.id);
-            let target = renamed.filter(|name| !staged.path().join(name).exists()).unwrap_or(image);
-            std::fs::rename(staged.path().join(image), staged.path().join(target))
-                .map_err(OperationError::writing(staged.path()))?;
-            ids.insert(target.clone(), volume.id.clone());
-        }
+        let ids = self.rename_to_current_names(&staged, &images, &source_note)?;
+
         let mut warnings = Vec::new();
         if role == Role::Own {
             staged.carry_over()?;
             let present = self.volumes.images(&self.instance.to_string())?.unwrap_or_default();
-            let others = present.difference(&images).filter(|image| !ids.contains_key(*image));
-            warnings.extend(
-                others.map(|image| format!("{image:?} is not restored from {name}, and keeps its current data")),
-            );
+            for image in present.difference(&images).filter(|image| !ids.contains_key(*image)) {
+                warnings.push(format!("{image:?} is not restored from {name}, and keeps its current data"));
+            }
         }
         staged.seal(|note| {
             if role != Role::Own {
@@ -277,10 +319,33 @@ impl Operation<'_> {
             }
             take_identity(note, ids.iter(), &staged);
         })?;
-        if kept.set_aside.is_some_and(|found| found.is_unclean) {
+
+        if source_note.set_aside.is_some_and(|set_aside| set_aside.is_unclean) {
             warnings.push(format!("{name} may lack some of its last writes; check the guest's file systems and data"));
         }
         Ok(StagedRestore { staged, warnings })
+    }
+
+    /// Gives each of the staged `images` the name that its volume has been renamed to since, unless the copy has
+    /// another file of that name. Returns the ids from `source_note` by their final names.
+    fn rename_to_current_names(
+        &self,
+        staged: &Staged,
+        images: &BTreeSet<String>,
+        source_note: &Note,
+    ) -> Result<BTreeMap<String, VolumeId>, OperationError> {
+        let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
+        let mut ids = BTreeMap::new();
+        for (image, volume) in source_note.volumes.iter().filter(|(image, _)| images.contains(*image)) {
+            let name = match current.image_of(&volume.id) {
+                Some(current_name) if !staged.path().join(current_name).exists() => current_name,
+                _ => image,
+            };
+            std::fs::rename(staged.path().join(image), staged.path().join(name))
+                .map_err(OperationError::writing(staged.path()))?;
+            ids.insert(name.clone(), volume.id.clone());
+        }
+        Ok(ids)
     }
 
     fn replace_link_with_copy(&self, staged: &Staged, image: &str) -> Result<(), OperationError> {

@@ -50,56 +50,81 @@ impl Operation<'_> {
         })
     }
 
+    /// Returns the names of the backups to remove. May read backups to confirm that those that stay are intact.
     fn surplus(&self, store: &dyn Store, all: &Catalog, keep: NonZeroUsize) -> Result<Vec<String>, OperationError> {
         let note = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
+        let history = &note.backups;
         let own = all.filtered(|metadata| self.owns(metadata, &note));
-        let mut damaged = note.backups.damaged.get(&own.location).cloned().unwrap_or_default();
-        let is_broken = |backup: &Backup<'_>| store.evident_damage(*backup).is_some();
-        damaged.extend(own.backups().filter(is_broken).map(|backup| backup.name.to_owned()));
-        let is_unverified = |backup: &Backup<'_>| self.is_unverified_in(&note.backups, store, backup.name);
+
+        // Neither a damaged nor an unverified backup counts towards `keep`.
+        let damaged = known_damaged(history, store, &own);
         let mut doubtful = damaged.clone();
-        doubtful.extend(own.backups().filter(is_unverified).map(|backup| backup.name.to_owned()));
-        let is_current = |backup: &Backup<'_>| !backup.metadata.volume_ids().is_disjoint(&note.ids());
-        let Some(latest) = own.backups().rfind(|backup| is_current(backup) && !doubtful.contains(backup.name)) else {
+        for backup in own.backups() {
+            if self.is_unverified_in(history, store, backup.name) {
+                doubtful.insert(backup.name.to_owned());
+            }
+        }
+
+        // Nothing is removed without a good backup of the current volumes.
+        let current_ids = note.ids();
+        let candidates: Vec<_> = own
+            .backups()
+            .filter(|backup| !backup.metadata.volume_ids().is_disjoint(&current_ids) && !damaged.contains(backup.name))
+            .collect();
+        let Some(&latest) = candidates.iter().rfind(|backup| !doubtful.contains(backup.name)) else {
             return Ok(Vec::new());
         };
         let is_incremental = latest.metadata.incremental.is_some();
         let shares_data = is_incremental || store.deduplicates();
+
         let mut failure = None;
-        let is_intact = |backup: Backup<'_>, image: &str| match store.read(backup, image, None, self.progress) {
-            Ok(_) => true,
-            Err(error) => {
-                failure = Some(self.record_damage(store, backup, &error).err().unwrap_or(error));
-                false
-            }
-        };
-        let mut surplus = own.surplus(latest, keep.get(), &doubtful, is_intact);
-        // What was known about the other backups no longer holds.
-        if let Some(error) = failure.filter(|_| shares_data) {
+        let mut surplus = own.surplus(latest, keep.get(), &doubtful, |backup, image| {
+            let Err(error) = store.read(backup, image, None, self.progress) else { return true };
+            failure = Some(self.record_damage(store, backup, &error).err().unwrap_or(error));
+            false
+        });
+        // Backups that share data also share damage, so the others may be broken too. Remove none of them.
+        if shares_data && let Some(error) = failure {
             return Err(error);
         }
-        // A later backup that has not been read yet may be the best one.
-        let is_earlier = |name: &str| own.get(name).is_some_and(|entry| entry.sequence <= latest.metadata.sequence);
-        surplus.retain(|name| is_earlier(name) || damaged.contains(name));
-        if is_incremental {
-            // Keeping it costs only the changes since. Replacing it would mean reading all of the latest.
-            let verified = note.backups.verified.get(&own.location);
-            surplus.retain(|name| Some(name) != verified || damaged.contains(name));
+
+        // A later backup that has not been read yet may be the best one, so it stays unless it is known to be damaged.
+        surplus.retain(|name| {
+            let is_earlier = own.get(name).is_some_and(|entry| entry.sequence <= latest.metadata.sequence);
+            is_earlier || damaged.contains(name)
+        });
+        // The verified backup stays too. Keeping it costs only the changes since, while replacing it would mean reading
+        // all of the latest.
+        if is_incremental
+            && let Some(verified) = history.verified.get(&own.location)
+            && !damaged.contains(verified)
+        {
+            surplus.retain(|name| name != verified);
         }
         if !surplus.is_empty() {
-            let candidates: Vec<_> =
-                own.backups().filter(|backup| is_current(backup) && !damaged.contains(backup.name)).collect();
             let kept = store.kept_by_policy(&candidates, self.progress)?;
             surplus.retain(|name| !kept.contains(name));
         }
+
+        // Backups that share data also share damage, so one of those that stay must be read back before any removal.
         doubtful.extend(surplus.iter().cloned());
-        // Backups that share their data share their damage.
-        if !surplus.is_empty() && shares_data && !is_covered(&note.backups, &own, latest, &doubtful) {
+        if !surplus.is_empty() && shares_data && !is_covered(history, &own, latest, &doubtful) {
             self.read_back(store, latest.name)?;
             self.progress.begin(Step::Pruning, 0);
         }
         Ok(surplus)
     }
+}
+
+/// Returns the names of the backups that have failed verification, or whose damage is evident without reading them.
+fn known_damaged(history: &BackupHistory, store: &dyn Store, catalog: &Catalog) -> BTreeSet<String> {
+    let mut damaged = history.damaged.get(&catalog.location).cloned().unwrap_or_default();
+    for backup in catalog.backups() {
+        if store.evident_damage(backup).is_some() {
+            damaged.insert(backup.name.to_owned());
+        }
+    }
+    damaged
 }
 
 /// Returns whether a backup that has been read back, and is not `excluded`, has all volumes of the `latest`.
@@ -121,28 +146,54 @@ impl Catalog {
         damaged: &BTreeSet<String>,
         mut is_intact: impl FnMut(Backup<'_>, &str) -> bool,
     ) -> Vec<String> {
-        let mut safe = made.metadata.volume_ids();
-        let current = made.metadata.volume_ids();
-        let mut good = vec![made];
+        let current_ids = made.metadata.volume_ids();
+        let mut kept = Kept { backups: vec![made], confirmed_ids: current_ids.clone() };
         let mut surplus = Vec::new();
-        let is_related =
-            |backup: &Backup<'_>| backup.name != made.name && !backup.metadata.volume_ids().is_disjoint(&current);
-        for backup in self.backups().rev().filter(is_related) {
-            let mut has_other_copy = |id: VolumeId| {
-                let mut copies =
-                    good.iter().flat_map(|kept| kept.metadata.images.keys().map(move |image| (*kept, image)));
-                let is_safe = safe.contains(&id)
-                    || copies.any(|(kept, image)| kept.metadata.id_of(image) == id && is_intact(kept, image));
-                safe.extend(is_safe.then_some(id));
-                is_safe
-            };
-            if good.len() >= keep && backup.metadata.volume_ids().into_iter().all(&mut has_other_copy) {
+
+        for backup in self.backups().rev() {
+            if backup.name == made.name || backup.metadata.volume_ids().is_disjoint(&current_ids) {
+                continue;
+            }
+            if kept.backups.len() >= keep && kept.confirm_volumes_of(backup, &mut is_intact) {
                 surplus.push(backup.name.to_owned());
             } else if !damaged.contains(backup.name) {
-                good.push(backup);
+                kept.backups.push(backup);
             }
         }
+
         surplus.reverse();
         surplus
+    }
+}
+
+/// The good backups that retention has so far decided to keep.
+struct Kept<'a> {
+    backups: Vec<Backup<'a>>,
+    /// The volumes that are known to be intact in one of `backups`, and so need not be read again.
+    confirmed_ids: BTreeSet<VolumeId>,
+}
+
+impl Kept<'_> {
+    /// Returns whether each volume of `backup` has an intact copy in a kept backup.
+    fn confirm_volumes_of(&mut self, backup: Backup<'_>, is_intact: &mut dyn FnMut(Backup<'_>, &str) -> bool) -> bool {
+        for id in backup.metadata.volume_ids() {
+            if !self.confirmed_ids.contains(&id) && !self.has_intact_copy(&id, is_intact) {
+                return false;
+            }
+            self.confirmed_ids.insert(id);
+        }
+        true
+    }
+
+    /// Checks the kept copies of a volume until one is intact.
+    fn has_intact_copy(&self, id: &VolumeId, is_intact: &mut dyn FnMut(Backup<'_>, &str) -> bool) -> bool {
+        for backup in &self.backups {
+            for image in backup.metadata.images.keys() {
+                if backup.metadata.id_of(image) == *id && is_intact(*backup, image) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 }

@@ -45,27 +45,42 @@ impl Operation<'_> {
     /// # Errors
     /// No snapshot was taken, or an old one cannot be removed.
     pub fn snapshot_before_update(&self, rollback_runner: Option<&StorePath>) -> Result<Made, OperationError> {
-        let mut store = self.snapshots();
-        let prune = |store: &mut DirectoryStore, made: Option<&str>| {
-            let catalog = store.open_for_writing(self.progress)?;
-            let Some(runner) = rollback_runner else { return Ok(catalog) };
-            let needed = [made, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];
-            let surplus =
-                catalog.backups().filter(|old| old.metadata.before_update && !needed.contains(&Some(old.name)));
-            store.remove(&surplus.filter_map(|old| catalog.get(old.name)).collect::<Vec<_>>(), self.progress)?;
-            Ok::<_, OperationError>(catalog)
-        };
         // Free the space first, because the VM cannot start without the new snapshot.
-        let catalog = prune(&mut store, None)?;
+        let mut store = self.snapshots();
+        let catalog = self.prune_update_snapshots(&mut store, rollback_runner, None)?;
+
         let name = catalog.free_name(self.now, BEFORE_UPDATE_PREFIX);
-        let describe = |metadata: &mut BackupMetadata| {
+        let made = self.copy_to(&mut store, &name, Purpose::Snapshot, |metadata| {
             metadata.sequence = catalog.last_sequence() + 1;
             metadata.before_update = true;
-        };
-        let made = self.copy_to(&mut store, &name, Purpose::Snapshot, describe)?;
-        let pruned = prune(&mut store, Some(&name));
+        })?;
+
+        // The index must list the new snapshot even if an old one cannot be removed.
+        let pruned = self.prune_update_snapshots(&mut store, rollback_runner, Some(&name));
         self.index_own_snapshots();
-        pruned.map(|_| made)
+        pruned?;
+        Ok(made)
+    }
+
+    /// Removes the snapshots from before updates, except the one just `made` and the one for `rollback_runner`. Removes
+    /// none if that runner is unknown. Returns the catalog from before the removal.
+    fn prune_update_snapshots(
+        &self,
+        store: &mut DirectoryStore,
+        rollback_runner: Option<&StorePath>,
+        made: Option<&str>,
+    ) -> Result<Catalog, OperationError> {
+        let catalog = store.open_for_writing(self.progress)?;
+        let Some(runner) = rollback_runner else { return Ok(catalog) };
+
+        let needed = [made, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];
+        let surplus: Vec<_> = catalog
+            .backups()
+            .filter(|snapshot| snapshot.metadata.before_update && !needed.contains(&Some(snapshot.name)))
+            .filter_map(|snapshot| catalog.get(snapshot.name))
+            .collect();
+        store.remove(&surplus, self.progress)?;
+        Ok(catalog)
     }
 
     /// # Errors

@@ -137,30 +137,37 @@ impl Operation<'_> {
     ) -> Result<(), OperationError> {
         let Some(kind) = self.target else { return Ok(()) };
         let ids = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default().ids();
-        // A new cluster may have taken over the hosts with their volumes.
-        let is_of_volumes =
-            |entry: &Entry| entry.metadata.as_ref().is_ok_and(|made| !made.volume_ids().is_disjoint(&ids));
-        let own = match listed {
-            Ok(catalog) => {
-                catalog.entries().iter().filter(|entry| !self.is_foreign(entry) || is_of_volumes(entry)).collect()
-            }
-            Err(error) if error.is_missing_target() => Vec::new(),
+        let entries = match listed {
+            Ok(catalog) => catalog.entries(),
+            Err(error) if error.is_missing_target() => &[],
             Err(_) => return Ok(()),
         };
+
+        // Another cluster's backups of these volumes count too, because a new cluster may have taken over the hosts.
+        let mut own = Vec::new();
+        for entry in entries {
+            if !self.is_foreign(entry)
+                || entry.metadata.as_ref().is_ok_and(|metadata| !metadata.volume_ids().is_disjoint(&ids))
+            {
+                own.push((&entry.name, entry.sequence));
+            }
+        }
+
         self.update_history(|history| {
-            // The volumes may have come from a host with another disk at the same path.
+            // The volumes may have come from a host with another disk at the same path. Backups can only have vanished
+            // from the target in which they were made.
             let is_same_target = history.made_in.get(&kind) == Some(&self.scope_of(store));
             if !own.is_empty() {
                 history.vanished.remove(&kind);
             } else if is_same_target {
                 history.vanished.insert(kind);
             }
+
             if let Some(latest) = history.latest.get_mut(&kind)
                 && before.latest.get(&kind) == Some(latest)
             {
                 if is_same_target {
-                    let listed: Vec<_> = own.iter().map(|entry| (&entry.name, entry.sequence)).collect();
-                    latest.record_listing(&listed);
+                    latest.record_listing(&own);
                 } else {
                     latest.vanished = None;
                 }
@@ -241,33 +248,50 @@ impl Operation<'_> {
         catalog: &Catalog,
         verdicts: &[Verdict],
     ) -> Result<(), OperationError> {
-        let names = |is_damaged: bool| -> BTreeSet<_> {
-            let matching = verdicts.iter().filter(|(_, damage)| damage.is_some() == is_damaged);
-            matching.map(|(entry, _)| entry.name.clone()).collect()
-        };
-        let mut damaged = names(true);
-        damaged.extend(
-            catalog.backups().filter(|backup| store.shares_damage(*backup)).map(|backup| backup.name.to_owned()),
-        );
-        let intact = &names(false) - &damaged;
+        let mut damaged = BTreeSet::new();
+        let mut intact = BTreeSet::new();
+        for (entry, damage) in verdicts {
+            if damage.is_some() {
+                damaged.insert(entry.name.clone());
+            } else {
+                intact.insert(entry.name.clone());
+            }
+        }
+        for backup in catalog.backups() {
+            if store.shares_damage(backup) {
+                damaged.insert(backup.name.to_owned());
+            }
+        }
+        intact.retain(|name| !damaged.contains(name));
+
         // A host without the volumes remembers only damage, because it may be about to restore them.
         if damaged.is_empty() && self.volumes.read_note(&self.instance.to_string()).is_none() {
             return Ok(());
         }
+
         let latest_intact = verdicts.iter().rfind(|(entry, damage)| damage.is_none() && !self.is_foreign(entry));
         let location = &catalog.location;
         self.update_history(|history| {
-            let known = history.damaged.entry(location.clone()).or_default();
-            let is_new = !damaged.is_subset(known);
-            known.extend(damaged.iter().cloned());
-            if store.deduplicates() && (self.is_target_damaged || !known.is_empty()) {
-                history.read_since_damage.entry(location.clone()).or_default().retain(|_| !is_new);
+            let known_damaged = history.damaged.entry(location.clone()).or_default();
+            let has_new_damage = !damaged.is_subset(known_damaged);
+            known_damaged.extend(damaged.iter().cloned());
+
+            // Deduplicated backups may share new damage, so their earlier reads no longer show that they are intact.
+            if store.deduplicates() && (self.is_target_damaged || !known_damaged.is_empty()) {
+                let read = history.read_since_damage.entry(location.clone()).or_default();
+                if has_new_damage {
+                    read.clear();
+                }
             }
-            known.retain(|name| !intact.contains(name));
+
+            known_damaged.retain(|name| !intact.contains(name));
             if let Some(read) = history.read_since_damage.get_mut(location) {
                 read.extend(intact.iter().cloned());
             }
-            history.verified.extend(latest_intact.map(|(entry, _)| (location.clone(), entry.name.clone())));
+            if let Some((entry, _)) = latest_intact {
+                history.verified.insert(location.clone(), entry.name.clone());
+            }
+
             history.retain(location, |name| catalog.get(name).is_some());
         })
     }

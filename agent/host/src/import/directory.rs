@@ -48,23 +48,27 @@ pub fn build(
 ) -> Result<Contents, SourceError> {
     let directory = directory.canonicalize().map_err(SourceError::Read)?;
     let survey = Survey::of(&directory, workspace)?;
+
     let size_mib = size_mib.unwrap_or_else(|| default_size_mib(&survey));
     let min_mib = survey.bytes.div_ceil(MIB).max(MIN_SIZE_MIB);
     if !(min_mib..=MAX_SIZE_MIB).contains(&size_mib) {
         return Err(SourceError::Size { size_mib, min_mib, max_mib: MAX_SIZE_MIB });
     }
     workspace.ensure_room(host_bytes(&survey, size_mib))?;
+
     let built = populate(workspace, &directory, &survey, size_mib, target).and_then(|()| {
         workspace.progress.begin(Step::Verifying, 0);
         check(workspace, target)?;
         workspace.progress.begin(Step::Verifying, survey.file_bytes);
         compare::compare(&directory, target, workspace.progress)
     });
-    // A change of the directory also explains most other failures.
+
+    // A change of the directory is reported first, because it also explains most failures of the build.
     if Survey::of(&directory, workspace)?.version != survey.version {
         return Err(SourceError::Changed);
     }
     built?;
+
     Ok(Contents {
         bytes: size_mib * MIB,
         file_system: Some("ext4".to_owned()),

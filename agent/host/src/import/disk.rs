@@ -201,7 +201,8 @@ fn size(mut file: &File) -> Result<u64, SourceError> {
     }
 }
 
-/// A guest would take the footer for the disk's last sector, where it expects the backup of its GPT.
+/// Returns `disk` without the footer of a fixed VHD. A guest would take that for the disk's last sector, where it
+/// expects the backup of its GPT.
 fn without_vhd_footer(disk: FileDisk<'_>) -> Result<FileDisk<'_>, SourceError> {
     let bytes = disk.bytes.saturating_sub(VHD_FOOTER_BYTES as u64);
     let footer = read_at(disk.file, bytes, VHD_FOOTER_BYTES).map_err(SourceError::Read)?;
@@ -245,40 +246,63 @@ fn select(
     is_pipe: bool,
 ) -> Result<(FileDisk<'_>, Vec<String>), SourceError> {
     let table = partitions::read(&|at, length| read_at(disk.file, at, length), disk.bytes)?;
-    let truncated = |what, expected| SourceError::Truncated { what, expected, found: disk.bytes };
     let chosen = table.partitions.iter().find(|partition| Some(partition.number) == wanted);
-    if let Some(chosen) = chosen.filter(|chosen| chosen.end() > disk.bytes) {
-        return Err(truncated(format!("partition {}", chosen.number), chosen.end()));
+
+    if let Some(chosen) = chosen
+        && chosen.end() > disk.bytes
+    {
+        let what = format!("partition {}", chosen.number);
+        return Err(SourceError::Truncated { what, expected: chosen.end(), found: disk.bytes });
     }
     // An operator may shorten a file on purpose, but a pipe that ends early has failed.
     let is_short = table.disk_bytes > disk.bytes;
     if is_short && (is_pipe || chosen.is_none()) {
-        return Err(truncated("the partitioned disk".to_owned(), table.disk_bytes));
+        let what = "the partitioned disk".to_owned();
+        return Err(SourceError::Truncated { what, expected: table.disk_bytes, found: disk.bytes });
     }
-    let describe = |partition: &Partition| {
-        let head = read_at(disk.file, partition.from, HEAD_BYTES).unwrap_or_default();
-        let kind = superblock::read(&head).map_or_else(String::new, |found| format!(", {}", found.kind));
-        format!("{} MiB{kind}", partition.bytes >> 20)
-    };
+
     let Some(chosen) = chosen else {
-        let lines: Vec<_> = table.partitions.iter().map(|one| format!("  {}: {}", one.number, describe(one))).collect();
+        let is_partitioned = !table.partitions.is_empty();
         return match wanted {
-            None if lines.is_empty() => Ok((disk, Vec::new())),
-            None => Err(SourceError::Partitions(lines.join("\n"))),
-            Some(number) if lines.is_empty() => Err(SourceError::NotPartitioned(number)),
-            Some(number) => Err(SourceError::NoPartition { number, list: lines.join("\n") }),
+            None if is_partitioned => Err(SourceError::Partitions(list_partitions(disk.file, &table.partitions))),
+            None => Ok((disk, Vec::new())),
+            Some(number) if is_partitioned => {
+                Err(SourceError::NoPartition { number, list: list_partitions(disk.file, &table.partitions) })
+            }
+            Some(number) => Err(SourceError::NotPartitioned(number)),
         };
     };
     if chosen.bytes == 0 {
         return Err(SourceError::Empty);
     }
-    let others = table.partitions.iter().filter(|other| other.number != chosen.number);
-    let mut warnings: Vec<_> =
-        others.map(|other| format!("partition {} ({}) was left out", other.number, describe(other))).collect();
+
+    let mut warnings = Vec::new();
+    for other in table.partitions.iter().filter(|other| other.number != chosen.number) {
+        warnings.push(format!("partition {} ({}) was left out", other.number, describe_partition(disk.file, other)));
+    }
     if is_short {
         warnings.push(format!("the disk is truncated after partition {}, which is complete", chosen.number));
     }
     Ok((FileDisk { file: disk.file, from: chosen.from, bytes: chosen.bytes }, warnings))
+}
+
+/// Returns an indented line for each partition.
+fn list_partitions(disk: &File, partitions: &[Partition]) -> String {
+    let lines: Vec<_> = partitions
+        .iter()
+        .map(|partition| format!("  {}: {}", partition.number, describe_partition(disk, partition)))
+        .collect();
+    lines.join("\n")
+}
+
+/// Returns the size of a partition, and the type of its file system if that is known.
+fn describe_partition(disk: &File, partition: &Partition) -> String {
+    let size_mib = partition.bytes >> 20;
+    let head = read_at(disk, partition.from, HEAD_BYTES).unwrap_or_default();
+    match superblock::read(&head) {
+        Some(file_system) => format!("{size_mib} MiB, {}", file_system.kind),
+        None => format!("{size_mib} MiB"),
+    }
 }
 
 /// Returns the type of the file system in `range`, after checking that it is complete. Unrecognised data is accepted
@@ -288,35 +312,18 @@ fn examine(
     range: FileDisk<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Option<String>, SourceError> {
-    let from = range.from.to_string();
-    let bytes = range.bytes.to_string();
-    let arguments = ["--probe", "--output", "export", "--offset", &from, "--size", &bytes, &path_of(range.file)];
-    // blkid fails if it recognises nothing.
-    let probed = workspace.wait(BLKID.start(|command| command.args(arguments))?)?;
-    let output = io::read_to_string(probed.stdout).unwrap_or_default();
-    let field = |key: &str| output.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
-    let usage = field("USAGE=");
-    let kind = field("TYPE=");
-    let hint = match (usage, kind) {
-        (_, "LVM2_member") => Some("activate the volume group with `vgchange -ay`, and import each logical volume"),
-        ("raid", _) => Some("assemble the array, for example with `mdadm --assemble`, and import the resulting device"),
-        ("crypto", _) => Some("unlock the container with `cryptsetup open`, and import the device in /dev/mapper"),
-        (_, "swap" | "swsuspend") => Some("swap space holds no files; import the disk or partition that has the data"),
-        _ => None,
-    };
-    if let Some(hint) = hint {
-        return Err(SourceError::NoFileSystem { kind: kind.to_owned(), hint });
-    }
+    let probed = probe_file_system(workspace, range)?;
+
     let head = read_at(range.file, range.from, HEAD_BYTES.min(index(range.bytes))).map_err(SourceError::Read)?;
-    let probed = (usage == "filesystem").then_some(kind);
     let Some(found) = superblock::read(&head) else {
-        warnings.push(match probed {
+        warnings.push(match &probed {
             Some(kind) => format!("cannot check whether the {kind} file system is complete"),
             None => "no file system was recognised; the data was copied unchanged, and may be incomplete".to_owned(),
         });
-        return Ok(probed.map(str::to_owned));
+        return Ok(probed);
     };
-    let kind = probed.unwrap_or(found.kind);
+
+    let kind = probed.as_deref().unwrap_or(found.kind);
     if found.bytes > range.bytes {
         let what = format!("its {kind} file system");
         return Err(SourceError::Truncated { what, expected: found.bytes, found: range.bytes });
@@ -325,4 +332,27 @@ fn examine(
         warnings.push(format!("the {kind} file system spans {} devices; import the others too", found.devices));
     }
     Ok(Some(kind.to_owned()))
+}
+
+/// Returns the type of the file system that `blkid` finds in `range`. Fails if it finds a container or swap space.
+fn probe_file_system(workspace: &Workspace<'_>, range: FileDisk<'_>) -> Result<Option<String>, SourceError> {
+    let from = range.from.to_string();
+    let bytes = range.bytes.to_string();
+    let arguments = ["--probe", "--output", "export", "--offset", &from, "--size", &bytes, &path_of(range.file)];
+    // The exit status is ignored, because blkid fails if it recognises nothing.
+    let probed = workspace.wait(BLKID.start(|command| command.args(arguments))?)?;
+
+    let output = io::read_to_string(probed.stdout).unwrap_or_default();
+    let usage = output.lines().find_map(|line| line.strip_prefix("USAGE=")).unwrap_or_default();
+    let kind = output.lines().find_map(|line| line.strip_prefix("TYPE=")).unwrap_or_default();
+
+    let hint = match (usage, kind) {
+        (_, "LVM2_member") => "activate the volume group with `vgchange -ay`, and import each logical volume",
+        ("raid", _) => "assemble the array, for example with `mdadm --assemble`, and import the resulting device",
+        ("crypto", _) => "unlock the container with `cryptsetup open`, and import the device in /dev/mapper",
+        (_, "swap" | "swsuspend") => "swap space holds no files; import the disk or partition that has the data",
+        ("filesystem", _) => return Ok(Some(kind.to_owned())),
+        _ => return Ok(None),
+    };
+    Err(SourceError::NoFileSystem { kind: kind.to_owned(), hint })
 }

@@ -104,12 +104,13 @@ fn layout(map: Finished) -> io::Result<Layout> {
         if line.is_empty() {
             continue;
         }
+
         let Extent { start, length, data, zero, offset } = serde_json::from_str(line)?;
         layout.disk = start.saturating_add(length);
         if data && !zero {
             layout.data += length;
         }
-        if let Some(offset) = offset.filter(|_| data) {
+        if data && let Some(offset) = offset {
             layout.file = layout.file.max(offset.saturating_add(length));
         }
     }

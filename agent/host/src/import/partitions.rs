@@ -97,26 +97,41 @@ fn dos(read_at: ReadAt<'_>, primary: &[(u64, Partition)]) -> Result<Table, Sourc
 /// Returns the table whose header is at `header_at`, if its checksums are valid.
 fn gpt(read_at: ReadAt<'_>, header_at: u64, sector: u64) -> io::Result<Option<Table>> {
     let header = read_at(header_at, 512)?;
-    let field = |at, width| le(&header, at, width);
-    let entry_bytes = field(84, 4);
-    let all_bytes = field(80, 4) * field(84, 4);
-    let unsigned = [slice(&header, 0, 16), &[0; 4], slice(&header, 20, index(field(12, 4).saturating_sub(20)))];
-    let is_valid = has(&header, 0, b"EFI PART") && crc32(&unsigned.concat()) == field(16, 4);
-    if !is_valid || entry_bytes < 128 || all_bytes > MAX_GPT_ENTRIES_BYTES {
+    let header_bytes = le(&header, 12, 4);
+    let header_checksum = le(&header, 16, 4);
+    let own_sector = le(&header, 24, 8);
+    let other_header_sector = le(&header, 32, 8);
+    let entries_sector = le(&header, 72, 8);
+    let entry_count = le(&header, 80, 4);
+    let entry_bytes = le(&header, 84, 4);
+    let entries_checksum = le(&header, 88, 4);
+
+    // The checksum covers the header with zeros in place of the checksum itself.
+    let checksummed = [slice(&header, 0, 16), &[0; 4], slice(&header, 20, index(header_bytes.saturating_sub(20)))];
+    let is_valid = has(&header, 0, b"EFI PART") && crc32(&checksummed.concat()) == header_checksum;
+    let table_bytes = entry_count * entry_bytes;
+    if !is_valid || entry_bytes < 128 || table_bytes > MAX_GPT_ENTRIES_BYTES {
         return Ok(None);
     }
-    let entries = read_at(field(72, 8).saturating_mul(sector), index(all_bytes))?;
-    if crc32(&entries) != field(88, 4) {
+
+    let entries = read_at(entries_sector.saturating_mul(sector), index(table_bytes))?;
+    if crc32(&entries) != entries_checksum {
         return Ok(None);
     }
-    let end_of = |last_sector: u64| last_sector.saturating_add(1).saturating_mul(sector);
-    let used = entries.chunks_exact(index(entry_bytes)).zip(1..).filter(|(entry, _)| !has(entry, 0, &[0; 16]));
-    let parse = |(entry, number)| {
-        let from = le(entry, 32, 8).saturating_mul(sector);
-        Partition { number, from, bytes: end_of(le(entry, 40, 8)).saturating_sub(from) }
-    };
-    let partitions = used.map(parse).take(MAX_PARTITIONS).collect();
-    Ok(Some(Table { partitions, disk_bytes: end_of(field(24, 8).max(field(32, 8))), sector_bytes: Some(sector) }))
+
+    let mut partitions = Vec::new();
+    for (entry, number) in entries.chunks_exact(index(entry_bytes)).zip(1..) {
+        let is_used = !has(entry, 0, &[0; 16]);
+        if is_used && partitions.len() < MAX_PARTITIONS {
+            let from = le(entry, 32, 8).saturating_mul(sector);
+            let end = le(entry, 40, 8).saturating_add(1).saturating_mul(sector);
+            partitions.push(Partition { number, from, bytes: end.saturating_sub(from) });
+        }
+    }
+
+    // One of the two headers is in the disk's last sector.
+    let disk_bytes = own_sector.max(other_header_sector).saturating_add(1).saturating_mul(sector);
+    Ok(Some(Table { partitions, disk_bytes, sector_bytes: Some(sector) }))
 }
 
 pub fn crc32(data: &[u8]) -> u64 {

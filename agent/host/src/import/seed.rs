@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -70,33 +70,40 @@ pub struct Seeder<'a> {
 /// # Errors
 /// A source is unusable, or the disk is full.
 pub fn create_missing(runner: &Runner, directory: &Path, owner: &AccountIds) -> Result<(), SeedError> {
-    let declared = runner.declared_volumes().unwrap_or_default();
-    let is_missing = |volume: &&DeclaredVolume| {
+    let mut missing = runner.declared_volumes().unwrap_or_default();
+    missing.retain(|volume| {
         volume.seed.is_some() && !volume.image.contains('/') && is_free(&directory.join(&volume.image))
-    };
-    let missing: Vec<_> = declared.iter().filter(is_missing).collect();
+    });
     if let Some(volume) = missing.iter().find(|volume| volume.seed.as_ref().is_some_and(|seed| seed.imported)) {
         return Err(SeedError::NotImported { image: word(&volume.image) });
     }
-    for (volume, source) in missing.iter().filter_map(|volume| Some((volume, volume.source()?))) {
-        // A large image takes minutes, in which the guest prints nothing.
-        eprintln!("blixard launcher: creating {} from {}", word(&volume.image), word(source));
+
+    // A large image takes minutes, in which the guest prints nothing, so the log must explain the delay.
+    for volume in &missing {
+        if let Some(source) = volume.source() {
+            eprintln!("blixard launcher: creating {} from {}", word(&volume.image), word(source));
+        }
     }
-    let seeder = Seeder { runner, directory, owner, progress: &Progress::default() };
+
     // All volumes are complete before the first one appears, so that a failed conversion leaves none.
+    let seeder = Seeder { runner, directory, owner, progress: &Progress::default() };
     let files = missing.iter().map(|volume| seeder.create(volume)).collect::<Result<Vec<_>, _>>()?;
+
     for (volume, file) in missing.iter().zip(&files) {
-        let path = directory.join(&volume.image);
-        let install = || {
-            if is_free(&path) {
-                _ = fs::remove_file(&path);
-            }
-            link(file, &path)?;
-            durable::sync_directory(directory)
-        };
-        owner.with_user(install)?.map_err(|source| SeedError::Create { image: word(&volume.image), source })?;
+        let installed = owner.with_user(|| install(file, directory, &volume.image))?;
+        installed.map_err(|source| SeedError::Create { image: word(&volume.image), source })?;
     }
     Ok(())
+}
+
+/// Durably gives an unnamed file the name `image` in `directory`. It replaces an empty file, but no other.
+fn install(file: &File, directory: &Path, image: &str) -> io::Result<()> {
+    let path = directory.join(image);
+    if is_free(&path) {
+        _ = fs::remove_file(&path);
+    }
+    link(file, &path)?;
+    durable::sync_directory(directory)
 }
 
 /// Returns whether there is no file, or the empty one with which an operator confirms a new volume.
@@ -137,18 +144,13 @@ impl Seeder<'_> {
         Ok(file)
     }
 
+    /// Returns the raw disk of `source`, which a child process of the VM user unpacks into an unnamed file.
     fn unpack_as_user(&self, image: &str, source: &Path) -> Result<File, SeedError> {
         let failed = |source| SeedError::Create { image: image.to_owned(), source };
         let (own_end, child_end) = UnixStream::pair().map_err(failed)?;
         let messages = memory_file().map_err(failed)?;
-        let spawn = || {
-            let mut command = Command::new(std::env::current_exe()?);
-            command.args(["gate", "seed", "--"]).arg(source).current_dir(self.directory);
-            command.env_clear().env("PATH", self.runner.seed_programs().unwrap_or_default());
-            command.uid(self.owner.uid).gid(self.owner.gid);
-            command.stdin(OwnedFd::from(child_end)).stdout(Stdio::null()).stderr(messages.try_clone()?).spawn()
-        };
-        let mut child = spawn().map_err(failed)?;
+        let mut child = self.spawn_child(source, child_end, &messages).map_err(failed)?;
+
         let status = loop {
             if let Some(status) = child.try_wait().map_err(failed)? {
                 break status;
@@ -161,18 +163,39 @@ impl Seeder<'_> {
             }
             std::thread::sleep(POLL_INTERVAL);
         };
+
         if !status.success() {
             let text = read_at(&messages, 0, MAX_MESSAGE_BYTES).map_err(failed)?;
             let text = abbreviate_lines(String::from_utf8_lossy(&text).trim(), MAX_MESSAGE_BYTES);
             let message = if text.is_empty() { status.to_string() } else { text };
             return Err(SeedError::Unpack { image: image.to_owned(), path: source.to_owned(), message });
         }
-        own_end.set_nonblocking(true).map_err(failed)?;
-        let (_, file) = fd_passing::receive(&own_end, 1).map_err(failed)?;
-        let is_new = |file: &File| {
-            file.metadata().is_ok_and(|file| file.is_file() && file.nlink() == 0 && file.uid() == self.owner.uid)
-        };
-        file.map(File::from).filter(is_new).ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))
+
+        self.receive_file(&own_end).map_err(failed)
+    }
+
+    /// Starts [`serve`] as the VM user, with `socket` as its standard input and `messages` as its standard error.
+    fn spawn_child(&self, source: &Path, socket: UnixStream, messages: &File) -> io::Result<Child> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["gate", "seed", "--"]).arg(source).current_dir(self.directory);
+        command.env_clear().env("PATH", self.runner.seed_programs().unwrap_or_default());
+        command.uid(self.owner.uid).gid(self.owner.gid);
+        command.stdin(OwnedFd::from(socket)).stdout(Stdio::null()).stderr(messages.try_clone()?);
+        command.spawn()
+    }
+
+    /// Returns the file that the child has sent. The child is untrusted, so only an unnamed file of the VM user is
+    /// accepted.
+    fn receive_file(&self, socket: &UnixStream) -> io::Result<File> {
+        socket.set_nonblocking(true)?;
+        let (_, descriptor) = fd_passing::receive(socket, 1)?;
+
+        if let Some(file) = descriptor.map(File::from)
+            && file.metadata().is_ok_and(|found| found.is_file() && found.nlink() == 0 && found.uid() == self.owner.uid)
+        {
+            return Ok(file);
+        }
+        Err(io::ErrorKind::InvalidData.into())
     }
 }
 

@@ -44,12 +44,14 @@ impl FromStr for TrialName {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parse = || {
-            let (instance, job) = text.split_once('.')?;
-            let is_id = !job.is_empty() && job.bytes().all(|byte| byte.is_ascii_hexdigit());
-            Some(Self { instance: instance.parse().ok().filter(|_| is_id)?, job: job.to_owned() })
-        };
-        parse().ok_or("expected INSTANCE.JOB")
+        if let Some((instance, job)) = text.split_once('.')
+            && let Ok(instance) = instance.parse()
+            && !job.is_empty()
+            && job.bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
+            return Ok(Self { instance, job: job.to_owned() });
+        }
+        Err("expected INSTANCE.JOB")
     }
 }
 

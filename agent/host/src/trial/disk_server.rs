@@ -100,6 +100,7 @@ fn serve(mut client: &UnixStream, exports: &[Export]) -> io::Result<()> {
 fn negotiate<'a>(mut client: &UnixStream, exports: &'a [Export]) -> io::Result<&'a Export> {
     client.write_all(GREETING)?;
     client.read_exact(&mut [0; 4])?;
+
     loop {
         let mut header = [0; 16];
         client.read_exact(&mut header)?;
@@ -110,12 +111,14 @@ fn negotiate<'a>(mut client: &UnixStream, exports: &'a [Export]) -> io::Result<&
         }
         let mut data = vec![0; bytes];
         client.read_exact(&mut data)?;
+
         if option == OPTION_EXPORT_NAME.to_be_bytes() {
             let index = String::from_utf8_lossy(&data).parse::<usize>().ok();
             let export = index.and_then(|index| exports.get(index)).ok_or(io::ErrorKind::NotFound)?;
             client.write_all(&[&export.bytes.to_be_bytes()[..], &EXPORT_FLAGS.to_be_bytes()].concat())?;
             return Ok(export);
         }
+
         let refusal = [&OPTION_REPLY.to_be_bytes()[..], &option, &REPLY_UNSUPPORTED.to_be_bytes(), &[0; 4]];
         client.write_all(&refusal.concat())?;
     }

@@ -83,8 +83,10 @@ pub fn check(runner: &Runner) -> Result<(), Obstacle> {
 
 /// Returns the runner's command that serves a share read-only, if it has one.
 pub(super) fn share_daemon(runner: &Runner, share: &Share) -> Option<PathBuf> {
-    let of_store = || runner.store_share_daemon().filter(|_| share.source == Path::new("/nix/store"));
-    runner.directory_share_daemon(share).or_else(of_store)
+    match runner.directory_share_daemon(share) {
+        None if share.source == Path::new("/nix/store") => runner.store_share_daemon(),
+        daemon => daemon,
+    }
 }
 
 /// Executes QEMU, which is the first word of `command`. Returns only on failure.

@@ -23,35 +23,63 @@ pub fn create(system: &System, uid: u32, dnsmasq: &Path) -> io::Result<Vec<Socke
     if let Some(link) = if_addrs::get_if_addrs()?.into_iter().find(|link| !link.is_loopback()) {
         return Err(io::Error::other(format!("its unit has no network namespace of its own, and sees {}", link.name)));
     }
+
     let runner = Runner::of(&system.unit.runner);
     let taps = Taps::from_runner(&runner).map_err(io::Error::other)?;
     if taps.names().is_empty() {
         return Ok(Vec::new());
     }
     taps.create_unattached(uid).map_err(io::Error::other)?;
-    let mut commands = vec![format!("link add {BRIDGE} up type bridge")];
-    for tap in taps.names() {
-        // A guest that bridges two of its interfaces must not create a loop.
-        commands.push(format!("link set dev {tap} master {BRIDGE}"));
-        commands.push(format!("link set dev {tap} type bridge_slave isolated on"));
-    }
-    let Addresses { all, leased } = Addresses::of(system, &runner);
-    let (ipv4, ipv6): (Vec<_>, Vec<_>) = all.iter().copied().partition(IpAddr::is_ipv4);
-    commands.extend(ipv4.iter().map(|ip| format!("address replace {} peer {ip} dev {BRIDGE}", neighbour(*ip))));
-    commands.extend(leased.map(|ip| format!("address replace {}/24 dev {BRIDGE}", neighbour(ip.into()))));
-    run_ip(&commands)?;
-    let own = ipv6.iter().map(|ip| format!("{} peer {ip}", neighbour(*ip))).chain(["fe80::1/64".to_owned()]);
-    // The host's kernel may have no IPv6.
-    _ = run_ip(&own.map(|own| format!("address replace {own} dev {BRIDGE} nodad")).collect::<Vec<_>>());
-    if let Some(ip) = leased {
+
+    let addresses = Addresses::of(system, &runner);
+    create_bridge(taps.names(), &addresses)?;
+    // The error is ignored, because the host's kernel may have no IPv6.
+    _ = add_ipv6_addresses(&addresses);
+    if let Some(ip) = addresses.leased {
         serve_dhcp(dnsmasq, ip)?;
     }
+
+    let mut candidates: Vec<_> = addresses.all.into_iter().map(|ip| SocketAddr::new(ip, 0)).collect();
+    candidates.extend(link_local_addresses(&runner)?);
+    Ok(candidates)
+}
+
+/// Creates the bridge with `taps` as its ports, and gives it an address next to each IPv4 address of the guest.
+fn create_bridge(taps: &[String], guest: &Addresses) -> io::Result<()> {
+    let mut commands = vec![format!("link add {BRIDGE} up type bridge")];
+    for tap in taps {
+        commands.push(format!("link set dev {tap} master {BRIDGE}"));
+        // A guest that bridges two of its interfaces would otherwise create a loop.
+        commands.push(format!("link set dev {tap} type bridge_slave isolated on"));
+    }
+
+    for ip in guest.all.iter().filter(|ip| ip.is_ipv4()) {
+        commands.push(format!("address replace {} peer {ip} dev {BRIDGE}", neighbour(*ip)));
+    }
+    if let Some(ip) = guest.leased {
+        commands.push(format!("address replace {}/24 dev {BRIDGE}", neighbour(ip.into())));
+    }
+    run_ip(&commands)
+}
+
+/// Gives the bridge an address next to each IPv6 address of the guest, and a link-local one.
+fn add_ipv6_addresses(guest: &Addresses) -> io::Result<()> {
+    let mut commands = Vec::new();
+    for ip in guest.all.iter().filter(|ip| ip.is_ipv6()) {
+        commands.push(format!("address replace {} peer {ip} dev {BRIDGE} nodad", neighbour(*ip)));
+    }
+    commands.push(format!("address replace fe80::1/64 dev {BRIDGE} nodad"));
+    run_ip(&commands)
+}
+
+/// Returns the link-local addresses that the guest derives from its MAC addresses, scoped to the bridge.
+fn link_local_addresses(runner: &Runner) -> io::Result<Vec<SocketAddr>> {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     let scope = netdevice::name_to_index(&socket, BRIDGE)?;
+
     let macs = runner.script().mac_addresses();
-    let link_local =
-        macs.iter().filter_map(|mac| Some(SocketAddrV6::new(link_local_address(parse_mac(mac)?), 0, 0, scope)));
-    Ok(all.into_iter().map(|ip| SocketAddr::new(ip, 0)).chain(link_local.map(SocketAddr::from)).collect())
+    let ips = macs.iter().filter_map(|mac| parse_mac(mac)).map(link_local_address);
+    Ok(ips.map(|ip| SocketAddr::V6(SocketAddrV6::new(ip, 0, 0, scope))).collect())
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -67,17 +95,24 @@ impl Addresses {
         let unit = &system.unit;
         let configured = [unit.ips(), runner.static_addresses()].concat();
         let checked = [&unit.ready, &unit.live].into_iter().flatten().filter_map(|check| check.ip);
-        let mut all = Vec::new();
+        let mut all: Vec<IpAddr> = Vec::new();
         for ip in checked.chain(configured.iter().copied()).chain(system.known_addresses.iter().copied()) {
-            // Its port is forwarded by the hypervisor's user networking.
+            // A loopback address is not on the bridge: the hypervisor's user networking forwards its port.
             if !ip.is_loopback() && !all.contains(&ip) {
                 all.push(ip);
             }
         }
-        let usual = all.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None });
-        let leased = (!configured.iter().any(IpAddr::is_ipv4)).then(|| usual.unwrap_or(FALLBACK));
-        all.extend(leased.filter(|_| usual.is_none()).map(IpAddr::V4));
-        Self { all, leased }
+
+        if configured.iter().any(IpAddr::is_ipv4) {
+            return Self { all, leased: None };
+        }
+
+        // DHCP offers the guest its usual address, if one is known.
+        if let Some(&IpAddr::V4(usual)) = all.iter().find(|ip| ip.is_ipv4()) {
+            return Self { all, leased: Some(usual) };
+        }
+        all.push(IpAddr::V4(FALLBACK));
+        Self { all, leased: Some(FALLBACK) }
     }
 }
 

@@ -54,10 +54,12 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
         let socket = Pinned::socket(&directory, Path::new(JOB_SOCKET))?;
         let (from_job, to_job) = UnixStream::connect(socket.path()).await?.into_split();
         sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
+
         let mut from_job = BufReader::new(from_job);
         let mut plan = String::new();
         from_job.read_line(&mut plan).await?;
         let plan: Plan = serde_json::from_str(&plan)?;
+
         let job = Job(Mutex::new(to_job));
         tokio::select! {
             _closed = from_job.read_u8() => {}
@@ -68,7 +70,8 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
         }
         Ok(())
     });
-    // A check may be waiting for the guest agent.
+
+    // A check may be waiting for the guest agent, and dropping the runtime would wait for that check.
     runtime.shutdown_background();
     ended
 }
@@ -86,17 +89,17 @@ impl Job {
 async fn boot(plan: &Plan, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
     let runner = Runner::of(&plan.system.unit.runner);
     let owner = AccountIds::lookup(&plan.account, Some(KVM_GROUP)).map_err(io::Error::other)?;
+
     let login = directory.join(attach::LOGIN_KEY);
-    let public_key = runner.expects_login_key().then(|| create_key(&login)).transpose()?;
-    let access = GuestAccess {
-        addresses: network::create(&plan.system, owner.uid, dnsmasq)?,
-        guest_agent: (public_key.is_none() && runner.has_guest_agent()).then(|| plan.work_dir.clone()),
-        login,
-        ..GuestAccess::default()
-    };
+    let public_key = if runner.expects_login_key() { Some(create_key(&login)?) } else { None };
+    let addresses = network::create(&plan.system, owner.uid, dnsmasq)?;
+    let guest_agent = if public_key.is_none() && runner.has_guest_agent() { Some(plan.work_dir.clone()) } else { None };
+    let access = GuestAccess { addresses, guest_agent, login, ..GuestAccess::default() };
+
     let listener = directory::listen(directory, attach::SOCKET)?;
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
+
     let mut child = match hypervisor::start(plan, &owner, public_key) {
         Ok(child) => child,
         Err(error) => {
@@ -104,10 +107,12 @@ async fn boot(plan: &Plan, directory: &Path, dnsmasq: &Path, job: &Job) -> io::R
             return Ok(Report::Exited(Failure { reason, ..Failure::default() }));
         }
     };
+
     let console = Arc::new(Output::new());
     let keyboard = Mutex::new(child.stdin.take().expect("stdin is piped"));
     let server = Server { addresses: access.addresses.clone(), console: Arc::clone(&console), keyboard };
     job.send(Report::Started { has_network: !access.addresses.is_empty() }).await;
+
     let observe = async {
         tokio::join!(server.run(listener), await_ssh(&access, job), judge(&plan.system, &access, &console, job));
         std::future::pending().await
@@ -189,6 +194,7 @@ async fn await_readiness(system: &System, check: &HealthCheck, access: &GuestAcc
     let start_timeout = system.unit.start_timeout(true).expect("there is a default");
     let mut judge = Judge::new(system.settle, start_timeout);
     let mut reason = String::new();
+
     loop {
         let began = Instant::now();
         let checked = run_check(check, &|| access.clone(), system.unit.checks.ready.timeout()).await;
@@ -197,11 +203,13 @@ async fn await_readiness(system: &System, check: &HealthCheck, access: &GuestAcc
             Err(error) if error.is_broken() => CheckResult::Broken,
             Err(_) => CheckResult::Failed,
         };
+
         let latest = checked.err().map(|error| abbreviate(&error.to_string(), MAX_LINE_BYTES)).unwrap_or_default();
         if latest != reason {
             reason = latest;
             job.send(Report::Waiting(reason.clone())).await;
         }
+
         match judge.record(result, started.elapsed()) {
             Some(Verdict::Ready) => return Ok(()),
             Some(Verdict::Unready) if result == CheckResult::Broken => return Err(reason),

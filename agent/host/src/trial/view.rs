@@ -91,8 +91,11 @@ impl View {
         guest: &dyn GuestControl,
     ) -> Result<Self, ViewError> {
         let directory = volumes.path(&instance.to_string());
-        let lock = (!images.is_empty()).then(|| volumes.lock_preemptibly(instance));
-        let lock = lock.transpose().map_err(OperationError::from)?;
+        let lock = if images.is_empty() {
+            None
+        } else {
+            Some(volumes.lock_preemptibly(instance).map_err(OperationError::from)?)
+        };
         let paths = images.iter().map(|image| directory.join(image));
         let mut original = Original {
             instance: instance.clone(),
@@ -101,6 +104,7 @@ impl View {
             snapshot: None,
             lock,
         };
+
         let files = open_images(&directory, images, guest)?;
         match guest.state() {
             _ if images.is_empty() => {}
@@ -112,10 +116,14 @@ impl View {
             }
             RunState::Paused | RunState::Running { qmp_socket: None } => return Err(ViewError::NoMonitor),
         }
+
         let mut disks = BTreeMap::new();
         for (image, file) in files {
-            let exported = original.snapshot.as_ref().map(|snapshot| snapshot.open(&image));
-            let disk: Box<dyn Disk + Send> = match exported.transpose().map_err(OperationError::from)?.flatten() {
+            let exported = match &original.snapshot {
+                Some(snapshot) => snapshot.open(&image).map_err(OperationError::from)?,
+                None => None,
+            };
+            let disk: Box<dyn Disk + Send> = match exported {
                 Some(exported) => Box::new(exported),
                 None => Box::new(ImageFile::new(file).map_err(OperationError::reading(&image))?),
             };

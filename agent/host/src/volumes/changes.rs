@@ -24,6 +24,7 @@ pub fn describe(current: &Declaration, next: &Declaration) -> Vec<String> {
         };
         return vec![format!("{effect}: copy {} to this host for details", missing.display())];
     }
+
     let listed = current.runner.declared_volumes();
     let next_listed = next.runner.declared_volumes();
     let was_listed = listed.is_some();
@@ -32,11 +33,13 @@ pub fn describe(current: &Declaration, next: &Declaration) -> Vec<String> {
     let next_script = next.runner.script();
     let mut before = listed.unwrap_or_else(|| script.created());
     let mut after = next_listed.unwrap_or_else(|| next_script.created());
+
     // A script shows only the images that it creates. Others that it mentions are neither added nor removed.
     let all_before = before.clone();
     let all_after = after.clone();
     before.retain(|old| is_listed || find(&all_after, &old.image).is_some() || !next_script.mentions(&old.image));
     after.retain(|new| was_listed || find(&all_before, &new.image).is_some() || !script.mentions(&new.image));
+
     let mut changes = compare(&before, &after, is_listed);
     if changes.is_empty() && !is_listed && current.disk_mib != next.disk_mib && current.disk_mib.min(next.disk_mib) > 0
     {
@@ -58,35 +61,23 @@ pub fn describe_snapshot(current: &Declaration, next: &Declaration) -> Option<St
     })
 }
 
+/// Returns one phrase for each difference. `is_listed` is whether the next runner has a list of its volumes.
 fn compare(before: &[DeclaredVolume], after: &[DeclaredVolume], is_listed: bool) -> Vec<String> {
     let mut removed: Vec<_> = before.iter().filter(|old| find(after, &old.image).is_none()).collect();
     let added = after.iter().filter(|new| find(before, &new.image).is_none()).count();
-    let is_one_for_one = removed.len() == 1 && added == 1;
     let has_removed = !removed.is_empty();
+    let exchanged = if removed.len() == 1 && added == 1 { Some(removed[0]) } else { None };
+
     let mut changes = Vec::new();
     for new in after {
-        let name = word(&new.image);
         if let Some(old) = find(before, &new.image) {
-            changes.extend(resized(old, new, is_listed));
-            // Firmware variables have no size. Their source changes with nixpkgs, which concerns nobody.
-            if new.source().is_some_and(|source| old.source() != Some(source)) && new.size_mib.is_some() {
-                changes.push(format!(
-                    "volume {name} has a new source, but keeps its data until you run `blixard volume reseed`"
-                ));
-            }
-            if let (Some(from), Some(to)) = (&old.mount_point, &new.mount_point)
-                && from != to
-            {
-                changes.push(format!("the data in {name} moves from {} to {}", word(from), word(to)));
-            }
+            changes.extend(compare_volume(old, new, is_listed));
             continue;
         }
-        let has_no_mount_point = |old: &&DeclaredVolume| old.mount_point.is_none() || new.mount_point.is_none();
-        let renamed = before.iter().find(|old| old.shares_mount_point(new));
-        let renamed =
-            renamed.or_else(|| removed.first().copied().filter(|old| is_one_for_one && has_no_mount_point(old)));
+
+        let name = word(&new.image);
         let is_checked = is_listed && new.is_local() && !new.read_only;
-        if let Some(old) = renamed {
+        if let Some(old) = renamed_from(new, before, exchanged) {
             removed.retain(|other| other.image != old.image);
             let effect = if is_checked && old.is_local() { "the VM does not start" } else { "the VM lacks its data" };
             changes.push(format!("volume {} is renamed to {name}: {effect} until you move the file", word(&old.image)));
@@ -97,8 +88,43 @@ fn compare(before: &[DeclaredVolume], after: &[DeclaredVolume], is_listed: bool)
             changes.push(format!("volume {name} is added"));
         }
     }
+
     changes.extend(removed.iter().map(|old| format!("volume {} is removed, and its file is kept", word(&old.image))));
     changes
+}
+
+/// Returns one phrase for each change of a volume that keeps its name.
+fn compare_volume(old: &DeclaredVolume, new: &DeclaredVolume, is_listed: bool) -> Vec<String> {
+    let name = word(&new.image);
+    let mut changes = Vec::from_iter(resized(old, new, is_listed));
+
+    // Firmware variables, which have no size, are not reported: their source changes with nixpkgs, to no effect.
+    let has_new_source = new.source().is_some() && new.source() != old.source();
+    if has_new_source && new.size_mib.is_some() {
+        changes
+            .push(format!("volume {name} has a new source, but keeps its data until you run `blixard volume reseed`"));
+    }
+
+    if let (Some(from), Some(to)) = (&old.mount_point, &new.mount_point)
+        && from != to
+    {
+        changes.push(format!("the data in {name} moves from {} to {}", word(from), word(to)));
+    }
+    changes
+}
+
+/// Returns the earlier volume of which `new` is probably a new name. `exchanged` is the removed volume, if exactly one
+/// is removed and one is added.
+fn renamed_from<'a>(
+    new: &DeclaredVolume,
+    before: &'a [DeclaredVolume],
+    exchanged: Option<&'a DeclaredVolume>,
+) -> Option<&'a DeclaredVolume> {
+    if let Some(old) = before.iter().find(|old| old.shares_mount_point(new)) {
+        return Some(old);
+    }
+    // Two different mount points show that the volumes are unrelated.
+    exchanged.filter(|old| old.mount_point.is_none() || new.mount_point.is_none())
 }
 
 fn resized(old: &DeclaredVolume, new: &DeclaredVolume, is_listed: bool) -> Option<String> {

@@ -152,36 +152,53 @@ impl VolumeDir {
         self.finish_switch(notes, name, area)
     }
 
+    /// Performs the steps of a switch that remain. Returns the name of the set-aside directory, if it has created one.
     fn finish_switch(&self, notes: &Notes<'_>, name: &str, area: &Path) -> Result<Option<String>, VolumesError> {
-        let directory = self.path(name);
-        let [next, leaving, arriving] = [NEXT, LEAVING, ARRIVING].map(|step| area.join(step));
-        let finish = || -> io::Result<Option<String>> {
-            let mut aside = None;
-            durable::sync_directory(area)?;
-            if next.exists() || leaving.exists() {
-                DirBuilder::new().recursive(true).mode(0o700).create(&leaving)?;
-                move_files(&directory, &leaving)?;
-                let free_name = self.next_aside_name(name);
-                if fs::remove_dir(&leaving).is_err() {
-                    ignore_missing(fs::rename(self.note_path(name), self.note_path(&free_name)))?;
-                    fs::rename(&leaving, area.join(&free_name))?;
-                    aside = Some(free_name);
-                }
-                ignore_missing(fs::remove_file(self.note_path(name)))?;
-                ignore_missing(fs::rename(&next, &arriving))?;
-                notes.sync()?;
-                durable::sync_directory(area)?;
-            }
-            if arriving.exists() {
-                move_files(&arriving, &directory)?;
-                ignore_missing(fs::rename(self.note_path(&format!("{STAGED_PREFIX}{name}")), self.note_path(name)))?;
-                notes.sync()?;
-                fs::remove_dir(&arriving)?;
-                durable::sync_directory(area)?;
-            }
-            Ok(aside)
-        };
-        finish().map_err(|source| VolumesError::Switch { path: directory.clone(), source })
+        let failed = |source| VolumesError::Switch { path: self.path(name), source };
+        durable::sync_directory(area).map_err(failed)?;
+
+        let mut aside = None;
+        if area.join(NEXT).exists() || area.join(LEAVING).exists() {
+            aside = self.move_current_files_out(notes, name, area).map_err(failed)?;
+        }
+        if area.join(ARRIVING).exists() {
+            self.move_staged_files_in(notes, name, area).map_err(failed)?;
+        }
+        Ok(aside)
+    }
+
+    /// Sets an instance's files aside with their note, and then marks any staged files as arriving. Returns the name of
+    /// the set-aside directory, unless there were no files.
+    fn move_current_files_out(&self, notes: &Notes<'_>, name: &str, area: &Path) -> io::Result<Option<String>> {
+        let leaving = area.join(LEAVING);
+        DirBuilder::new().recursive(true).mode(0o700).create(&leaving)?;
+        move_files(&self.path(name), &leaving)?;
+
+        // Only an empty directory can be removed, so a failure means that there are files to set aside.
+        let free_name = self.next_aside_name(name);
+        let mut aside = None;
+        if fs::remove_dir(&leaving).is_err() {
+            ignore_missing(fs::rename(self.note_path(name), self.note_path(&free_name)))?;
+            fs::rename(&leaving, area.join(&free_name))?;
+            aside = Some(free_name);
+        }
+        ignore_missing(fs::remove_file(self.note_path(name)))?;
+
+        ignore_missing(fs::rename(area.join(NEXT), area.join(ARRIVING)))?;
+        notes.sync()?;
+        durable::sync_directory(area)?;
+        Ok(aside)
+    }
+
+    /// Makes the arriving files and their note those of the instance.
+    fn move_staged_files_in(&self, notes: &Notes<'_>, name: &str, area: &Path) -> io::Result<()> {
+        let arriving = area.join(ARRIVING);
+        move_files(&arriving, &self.path(name))?;
+        ignore_missing(fs::rename(self.note_path(&format!("{STAGED_PREFIX}{name}")), self.note_path(name)))?;
+        notes.sync()?;
+
+        fs::remove_dir(&arriving)?;
+        durable::sync_directory(area)
     }
 }
 

@@ -126,30 +126,44 @@ impl Note {
     pub fn observe(&mut self, directory: &Path, images: &BTreeSet<String>) {
         let before = self.volumes.clone();
         for image in images {
-            let Some(file) = FileIdentity::of(&directory.join(image)) else { continue };
-            let is_new = self.images.insert(image.clone());
-            if before.get(image).is_some_and(|known| known.file == file) {
-                continue;
-            }
-            let has_moved = |name: &str| FileIdentity::of(&directory.join(name)) != Some(file);
-            let renamed = before.iter().find(|(name, known)| known.file == file && has_moved(name));
-            if let Some((name, known)) = renamed
-                && self.volumes.get(name) == Some(known)
-            {
-                self.volumes.remove(name);
-            }
-            let legacy_image = (before.is_empty() && !is_new && self.backed_up.0 > 0).then(|| image.clone());
-            let new = || Volume { id: VolumeId(random_hex(16)), file, legacy_image };
-            self.volumes.insert(image.clone(), renamed.map_or_else(new, |(_, known)| known.clone()));
+            self.observe_image(directory, image, &before);
         }
+
         for gone in self.temporary.difference(images) {
             self.images.remove(gone);
             self.volumes.remove(gone);
         }
-        let survives = |known: &Volume| self.volumes.values().any(|volume| volume.id == known.id);
-        if !before.is_empty() && !before.values().any(survives) {
+
+        let has_survivor = before.values().any(|known| self.image_of(&known.id).is_some());
+        if !before.is_empty() && !has_survivor {
             self.forget_backups();
         }
+    }
+
+    /// Records which volume the file `image` is. `before` has the volumes from before any image was observed.
+    fn observe_image(&mut self, directory: &Path, image: &str, before: &BTreeMap<String, Volume>) {
+        let Some(file) = FileIdentity::of(&directory.join(image)) else { return };
+        let is_new_name = self.images.insert(image.to_owned());
+        if before.get(image).is_some_and(|known| known.file == file) {
+            return;
+        }
+
+        // A known file that is no longer at its earlier name has been renamed.
+        for (old_name, known) in before {
+            if known.file == file && FileIdentity::of(&directory.join(old_name)) != Some(file) {
+                // Another volume may already have been recorded under the earlier name.
+                if self.volumes.get(old_name) == Some(known) {
+                    self.volumes.remove(old_name);
+                }
+                self.volumes.insert(image.to_owned(), known.clone());
+                return;
+            }
+        }
+
+        // A note that has this image and a backup, but no ids, is from a release without ids.
+        let has_legacy_backups = before.is_empty() && !is_new_name && self.backed_up.0 > 0;
+        let legacy_image = if has_legacy_backups { Some(image.to_owned()) } else { None };
+        self.volumes.insert(image.to_owned(), Volume { id: VolumeId(random_hex(16)), file, legacy_image });
     }
 
     /// Forgets the volumes that are not among `images`, so that any that a runner creates again get new ids.
@@ -194,7 +208,7 @@ impl Note {
         self.volumes.values().map(|volume| volume.id.clone()).collect()
     }
 
-    /// The earlier backups are of other data.
+    /// Forgets the earlier backups. They are of other data once none of their volumes remains.
     fn forget_backups(&mut self) {
         self.backed_up = Timestamp(0);
         self.backups.forget_volumes();

@@ -113,9 +113,12 @@ impl Note {
     /// Returns why a resync from the volumes of `primary` must not overwrite the copy that has this note.
     pub fn reason_to_keep(&self, primary: &Self) -> Option<Reason> {
         // A former primary has the later fork if the VM has failed over before that reached its standby.
-        if let Some(fork) = primary.fork.as_ref().or(self.fork.as_ref()).filter(|_| self.fork != primary.fork) {
+        if self.fork != primary.fork
+            && let Some(fork) = primary.fork.as_ref().or(self.fork.as_ref())
+        {
             return Some(fork.reason);
         }
+
         let has_ids = !self.volumes.is_empty() && !primary.volumes.is_empty();
         if (primary.since, primary.checkpoint) < (self.since, self.checkpoint) {
             Some(Reason::PrimaryOlder)
@@ -333,30 +336,44 @@ impl VolumeDir {
             found.reason == Reason::FormerStandby && instance_of(name).as_ref() == Some(instance)
         });
         candidates.sort_by_key(|(_, found)| found.at);
-        candidates.into_iter().rev().find_map(|(name, set_aside)| {
-            let lock = self.lock_instance(instance).ok()?;
-            let note = self.read_note(&name)?;
-            let is_same = !note.volumes.is_empty() && note.ids().is_subset(&primary.ids());
-            if !is_same || note.reason_to_keep(primary).is_some() {
+
+        let mut latest_first = candidates.into_iter().rev();
+        latest_first.find_map(|(name, set_aside)| self.lock_if_reusable(instance, primary, name, set_aside))
+    }
+
+    /// Locks the set-aside copy `name`, if it is an unchanged earlier state of the volumes of `primary`.
+    fn lock_if_reusable(
+        &self,
+        instance: &InstanceId,
+        primary: &Note,
+        name: String,
+        set_aside: SetAside,
+    ) -> Option<Reusable> {
+        let lock = self.lock_instance(instance).ok()?;
+        let note = self.read_note(&name)?;
+        let has_same_volumes = !note.volumes.is_empty() && note.ids().is_subset(&primary.ids());
+        if !has_same_volumes || note.reason_to_keep(primary).is_some() {
+            return None;
+        }
+
+        // The copy is reused by a rename, so it must be on the same file system as the standby's directory.
+        let path = self.path(&name);
+        if self.is_beside(instance, &path) != self.is_beside(instance, &self.standby_path(instance)) {
+            return None;
+        }
+
+        // The directory must have only its images: an operator may have added files, and a link may be a volume in use.
+        let images = note.watch.intact_images(&path)?;
+        for entry in fs::read_dir(&path).ok()? {
+            let entry = entry.ok()?;
+            let is_image = entry.file_name().to_str().is_some_and(|name| images.contains_key(name));
+            if !is_image || !entry.metadata().is_ok_and(|file| file.is_file() && file.nlink() == 1) {
                 return None;
             }
-            let path = self.path(&name);
-            if self.is_beside(instance, &path) != self.is_beside(instance, &self.standby_path(instance)) {
-                return None;
-            }
-            let images = note.watch.intact_images(&path)?;
-            // An operator may have added files, and a link may be a volume that is in use.
-            let is_own_image = |entry: io::Result<fs::DirEntry>| {
-                let Ok(entry) = entry else { return false };
-                let is_image = entry.file_name().to_str().is_some_and(|name| images.contains_key(name));
-                is_image && entry.metadata().is_ok_and(|file| file.is_file() && file.nlink() == 1)
-            };
-            if !fs::read_dir(&path).ok()?.all(is_own_image) {
-                return None;
-            }
-            let note = Note { set_aside: None, watch: Watch::default(), ..note };
-            Some(Reusable { name, path, images, note, set_aside, _lock: lock })
-        })
+        }
+
+        let note = Note { set_aside: None, watch: Watch::default(), ..note };
+        Some(Reusable { name, path, images, note, set_aside, _lock: lock })
     }
 
     /// Moves a reusable copy to the empty directory `images`.

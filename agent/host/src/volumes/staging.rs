@@ -16,7 +16,7 @@ use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::dedicated::link_or_copy;
-use super::note::Note;
+use super::note::{Note, Notes};
 use super::set_aside::Reason;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
@@ -165,55 +165,74 @@ impl VolumeDir {
     /// `Stage` or `Note`, which leave the current volumes unchanged; `Unsynced`; `Switch`.
     pub fn replace_with_staged(&self, instance: &InstanceId) -> Result<Option<Replaced>, VolumesError> {
         let notes = self.lock_notes()?;
-        let name = instance.to_string();
-        let staged = staged_name(instance);
         if !self.has_sealed(instance) {
             return Ok(None);
         }
-        let mut carried_over = self.images(&staged)?.unwrap_or_default();
-        carried_over.retain(|image| {
-            FileIdentity::of(&self.path(&staged).join(image)) == FileIdentity::of(&self.path(&name).join(image))
-        });
+        let name = instance.to_string();
+        let staged = staged_name(instance);
+
+        // The list of carried-over images is written first, because it must survive a crash during the replacement.
+        let carried_over = self.carried_over_images(&staged, &name)?;
         let previous_note = Note { carried_over, ..self.read_note(&name).unwrap_or_default() };
         let aside_name = self.next_aside_name(&name);
         if !previous_note.carried_over.is_empty() {
-            // This must survive a crash in the replacement. A switch of files renames the current note.
-            notes.write(if self.area(&name).is_some() { &name } else { &aside_name }, &previous_note)?;
+            // A switch of files renames the current note to that of the set-aside directory. An exchange does not.
+            let note_name = if self.area(&name).is_some() { &name } else { &aside_name };
+            notes.write(note_name, &previous_note)?;
         }
+
         // The guest may have run since the seal. With a lower checkpoint, the standby would report a storage rollback.
-        if let Some(note) = self.read_note(&staged).filter(|note| note.checkpoint < previous_note.checkpoint) {
+        if let Some(note) = self.read_note(&staged)
+            && note.checkpoint < previous_note.checkpoint
+        {
             notes.write(&staged, &Note { checkpoint: previous_note.checkpoint, ..note })?;
         }
-        if let Some(area) = self.area(&name) {
-            let aside = self.switch_files(&notes, &name, &area, Some(&self.path(&staged)))?;
-            if let Some(aside) = &aside {
-                self.record_reason(&notes, aside, previous_note, Reason::Replaced);
-            }
-            return Ok(Some(Replaced { previous: aside.map(|aside| self.path(&aside)) }));
-        }
-        let path = self.path(&name);
-        let aside = self.path(&aside_name);
-        let swap = || -> io::Result<Option<PathBuf>> {
-            if !path.exists() {
-                return fs::rename(self.path(&staged), &path).map(|()| None);
-            }
-            // The previous volumes must never have the staging directory's name, under which they would be deleted.
-            fs::rename(self.path(&staged), &aside)?;
-            // An exchange is atomic, so the volumes are never reported as missing.
-            let exchanged = renameat_with(CWD, &aside, CWD, &path, RenameFlags::EXCHANGE);
-            exchanged.inspect_err(|_| drop(fs::rename(&aside, self.path(&staged))))?;
-            Ok(Some(aside.clone()))
+
+        let aside = match self.area(&name) {
+            Some(area) => self.switch_files(&notes, &name, &area, Some(&self.path(&staged)))?,
+            None => self.exchange_directories(&notes, instance, aside_name)?,
         };
-        let previous = swap().map_err(|source| VolumesError::Stage { path: path.clone(), source })?;
+        if let Some(aside) = &aside {
+            self.record_reason(&notes, aside, previous_note, Reason::Replaced);
+        }
+        Ok(Some(Replaced { previous: aside.map(|aside| self.path(&aside)) }))
+    }
+
+    /// Returns the images of the directory `staged` that are the same files as in the directory `current`.
+    fn carried_over_images(&self, staged: &str, current: &str) -> Result<BTreeSet<String>, VolumesError> {
+        let mut images = self.images(staged)?.unwrap_or_default();
+        images.retain(|image| {
+            FileIdentity::of(&self.path(staged).join(image)) == FileIdentity::of(&self.path(current).join(image))
+        });
+        Ok(images)
+    }
+
+    /// Durably puts the staging directory and its note in place of the instance's, and renames the previous directory
+    /// to `aside_name`. Returns that name, unless there was no previous directory.
+    fn exchange_directories(
+        &self,
+        notes: &Notes<'_>,
+        instance: &InstanceId,
+        aside_name: String,
+    ) -> Result<Option<String>, VolumesError> {
+        let name = instance.to_string();
+        let staged = staged_name(instance);
+        let path = self.path(&name);
+
+        let has_previous = path.exists();
+        let replaced = if has_previous {
+            exchange(&self.path(&staged), &path, &self.path(&aside_name))
+        } else {
+            fs::rename(self.path(&staged), &path)
+        };
+        replaced.map_err(|source| VolumesError::Stage { path: path.clone(), source })?;
+
         // The replacement has happened. If the note is lost from here on, the volumes only get new ids.
         let finished = fs::rename(self.note_path(&staged), self.note_path(&name))
             .and_then(|()| notes.sync())
             .and_then(|()| durable::sync_directory(&self.0));
         finished.map_err(|source| VolumesError::Unsynced { path, source })?;
-        if previous.is_some() {
-            self.record_reason(&notes, &aside_name, previous_note, Reason::Replaced);
-        }
-        Ok(Some(Replaced { previous }))
+        Ok(if has_previous { Some(aside_name) } else { None })
     }
 
     /// Returns whether an instance has staged volumes that are ready to replace its current ones.
@@ -255,6 +274,19 @@ fn staged_name(instance: &InstanceId) -> String {
     format!("{STAGED_PREFIX}{instance}")
 }
 
+/// Moves the directory `staged` to `current`, and the one that was there to `aside`.
+fn exchange(staged: &Path, current: &Path, aside: &Path) -> io::Result<()> {
+    // The previous volumes must never have the staging directory's name, under which they would be deleted.
+    fs::rename(staged, aside)?;
+
+    // An exchange is atomic, so the volumes are never reported as missing.
+    if let Err(error) = renameat_with(CWD, aside, CWD, current, RenameFlags::EXCHANGE) {
+        _ = fs::rename(aside, staged);
+        return Err(error.into());
+    }
+    Ok(())
+}
+
 /// Hard-links the files and symlinks of `from` that `to` lacks, and those in subdirectories down to `depth`, if there is
 /// one. Symlinks are not followed.
 fn link_missing(from: &Path, to: &Path, depth: Option<usize>) -> io::Result<()> {
@@ -265,11 +297,14 @@ fn link_missing(from: &Path, to: &Path, depth: Option<usize>) -> io::Result<()> 
         if name == SCRATCH || target.symlink_metadata().is_ok() {
             continue;
         }
+
         let source = Pinned::open(&entry.path())?;
         let file = &source.metadata;
         if file.is_file() || file.is_symlink() {
             link_or_copy(&entry.path(), &target)?;
-        } else if let Some(depth) = depth.filter(|_| file.is_dir()) {
+        } else if file.is_dir()
+            && let Some(depth) = depth
+        {
             let depth = depth.checked_sub(1).ok_or_else(|| io::Error::other("subdirectories are nested too deeply"))?;
             fs::create_dir(&target)?;
             link_missing(&source.path(), &target, Some(depth))?;

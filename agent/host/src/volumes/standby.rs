@@ -100,22 +100,26 @@ impl VolumeDir {
         let name = instance.to_string();
         let is_dedicated = self.create_area(instance, owner)?;
         self.resume_switch(&name)?;
+
         if !self.is_beside(instance, images) {
-            // The copy is older than the instance's own file system.
+            // The copy predates the instance's own file system, so it must first be brought onto that file system.
             let staged = Staged::create(self, instance, owner)?;
             staged.link_from(images)?;
             return self.install_copy(instance, staged.path(), note, owner);
         }
+
         let notes = self.lock_notes()?;
-        // Fails unless the directory is empty.
+        // An empty directory is removed, so that it is not set aside. The removal of any other one fails.
         _ = fs::remove_dir(self.path(&name));
         let names = file_names(images).map_err(|source| VolumesError::Stage { path: images.to_owned(), source })?;
+
         let has_begun = self.note_since(instance, note.since).is_some();
-        // A guest that has migrated here has its hypervisor running in the directory.
+        // A guest that has migrated here has its hypervisor running in the directory, which must therefore stay.
         let is_in_use = has_begun || names.iter().any(|image| fd_link::is_link(&self.path(&name).join(image)));
         if !is_in_use {
             self.set_aside_locked(&notes, instance, self.read_note(&name).unwrap_or_default().since, Reason::Replaced)?;
         }
+
         // The note comes first, so that a scan never finds the volumes without it.
         notes.write(&name, &self.note_of_copy(&name, images, note, owner)?)?;
         let path = self.path(&name);

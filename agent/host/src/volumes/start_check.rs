@@ -33,35 +33,40 @@ impl VolumeDir {
     ) -> Result<(), VolumesError> {
         let name = instance.to_string();
         self.resume_switch(&name)?;
-        let lock = self.lock_notes()?;
+        let notes = self.lock_notes()?;
+
+        // Only volumes of an earlier generation are set aside. Those without a note were added by an operator or
+        // predate notes. Those newer than the cluster's record were created before the cluster was restored.
         let mut note = self.read_note(&name);
-        // Volumes without a note were added by an operator or predate notes. Volumes newer than the cluster's record
-        // were created before the cluster was restored.
-        let is_earlier = |note: &Note| note.since > Generation(0) && note.since < since;
-        if let Some(earlier) = note.take_if(|note| is_earlier(note)) {
-            self.set_aside_locked(&lock, instance, earlier.since, Reason::Abandoned)?;
+        if let Some(earlier) = note.take_if(|note| note.since > Generation(0) && note.since < since) {
+            self.set_aside_locked(&notes, instance, earlier.since, Reason::Abandoned)?;
         }
+
         let declared = runner.declared_volumes();
         let images = self.images_of(&name, note.as_ref(), declared.as_deref())?;
-        let is_empty = images.as_ref().is_some_and(BTreeSet::is_empty);
-        if exist && is_empty {
+        if exist && images.as_ref().is_some_and(BTreeSet::is_empty) {
             return Err(self.missing(&name, "no image found".to_owned()));
         }
+
         let is_recorded = note.as_ref().is_some_and(|note| note.since >= since);
-        let mut noted = note.unwrap_or_default();
-        noted.temporary = temporary_files(runner, declared.as_deref());
+        let mut note = note.unwrap_or_default();
+        note.temporary = temporary_files(runner, declared.as_deref());
         if let Some(images) = &images {
-            self.check(&name, &noted, images, runner, declared.as_deref())?;
-            // Without a standby, the relay does not learn of this start.
-            noted.record_event(&self.path(&name), Event::Start);
-            noted.observe(&self.path(&name), images);
-            noted.forget_missing(images);
+            self.check(&name, &note, images, runner, declared.as_deref())?;
+
+            // The start is recorded here, because the relay does not learn of it if there is no standby.
+            let directory = self.path(&name);
+            note.record_event(&directory, Event::Start);
+            note.observe(&directory, images);
+            note.forget_missing(images);
             if declared.is_some() {
-                noted.images.retain(|image| images.contains(image));
+                note.images.retain(|image| images.contains(image));
             }
         }
-        let written = lock.write(&name, &Note { since: since.max(noted.since), declared, set_aside: None, ..noted });
-        // A full disk must not prevent a start. The launcher reaches the same verdict with the previous note.
+
+        // A full disk must not prevent a start. Once the generation is recorded, the launcher reaches the same verdict
+        // with the previous note.
+        let written = notes.write(&name, &Note { since: since.max(note.since), declared, set_aside: None, ..note });
         if is_recorded { Ok(()) } else { written }
     }
 
@@ -119,6 +124,7 @@ impl VolumeDir {
         })
     }
 
+    /// Checks the images of a runner with a list. A volume that is not among `images` must be neither lost nor renamed.
     fn check_declared(
         &self,
         name: &str,
@@ -128,28 +134,27 @@ impl VolumeDir {
         declared: &[DeclaredVolume],
     ) -> Result<(), VolumesError> {
         let directory = self.path(name);
-        let previous = note.declared.as_deref().unwrap_or_default();
-        // Any other error leaves the question open, and the launcher, which can see more, asks again.
-        let is_absent = |image: &str| {
-            fs::metadata(directory.join(image)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
-        let earlier = || previous.iter().filter(|old| old.is_local() && !old.read_only && !is_absent(&old.image));
-        // An image that only the script mentions is made by `preStart`.
-        let unmentioned = images.iter().filter(|image| !script.mentions(image));
-        let unused: Vec<_> = earlier()
-            .map(|old| &old.image)
-            .chain(unmentioned)
-            .filter(|image| find(declared, image).is_none())
-            .collect();
+        let mut earlier: Vec<_> = note.declared.iter().flatten().collect();
+        earlier.retain(|old| old.is_local() && !old.read_only && !is_absent(&directory.join(&old.image)));
+
+        // An image that is no longer used may be a volume under its old name. One that only the script mentions is
+        // still in use, because `preStart` makes it.
+        let mut unused: Vec<_> = earlier.iter().map(|old| &old.image).collect();
+        unused.extend(images.iter().filter(|image| !script.mentions(image)));
+        unused.retain(|image| find(declared, image).is_none());
+
         for volume in declared.iter().filter(|volume| volume.is_local() && !images.contains(&volume.image)) {
             let is_lost = note.images.contains(&volume.image) && is_expected(note, images, declared, volume);
             // An operator confirms a new, empty volume by creating its file.
-            let starts_empty = is_absent(&volume.image) && !volume.read_only;
-            let replaced = earlier().find(|old| old.image != volume.image && old.shares_mount_point(volume));
-            match replaced.map(|old| &old.image).or(unused.first().copied()) {
-                Some(old) if starts_empty => return Err(self.renamed(name, old, &volume.image, !is_lost)),
-                _ if is_lost => return Err(self.missing(name, format!("{} not found", word(&volume.image)))),
-                _ => {}
+            let starts_empty = is_absent(&directory.join(&volume.image)) && !volume.read_only;
+            let replaced = earlier.iter().find(|old| old.image != volume.image && old.shares_mount_point(volume));
+            let old_name = replaced.map(|old| &old.image).or(unused.first().copied());
+
+            if starts_empty && let Some(old_name) = old_name {
+                return Err(self.renamed(name, old_name, &volume.image, !is_lost));
+            }
+            if is_lost {
+                return Err(self.missing(name, format!("{} not found", word(&volume.image))));
             }
         }
         Ok(())
@@ -165,6 +170,12 @@ impl VolumeDir {
     fn missing(&self, name: &str, what: String) -> VolumesError {
         VolumesError::Missing { instance: name.to_owned(), what, path: self.path(name) }
     }
+}
+
+/// Returns whether there is certainly no file at `path`. After any other error, the launcher decides: it checks again,
+/// and can see more.
+fn is_absent(path: &Path) -> bool {
+    fs::metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Returns the files whose absence is no loss, because the runner itself consumes them.

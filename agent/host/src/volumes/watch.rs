@@ -227,8 +227,10 @@ impl Note {
             forget_times(&mut now);
             watch.has_forked = false;
         }
+
         watch.damage = watch.damage_in(&now);
         watch.is_disputed &= !matches!(event, Event::LiveResync | Event::Resync);
+
         match (event, watch.damage.as_ref().map(|damage| damage.reason)) {
             (Event::Running | Event::Stopped, None) => watch.images.append(&mut now),
             (Event::Difference, _) => {
@@ -236,11 +238,13 @@ impl Note {
                 self.fork = Some(Fork::new(Reason::CopiesDiffered));
             }
             (Event::Start, reason) => {
-                self.fork = reason.map(Fork::new).or(self.fork.take());
-                // At boot, the agent may get here before the relay has read that record.
+                if let Some(reason) = reason {
+                    self.fork = Some(Fork::new(reason));
+                }
+                // The record of an orderly stop stays, because at boot the relay may not have read it yet.
                 *watch = Watch { orderly_stop: watch.orderly_stop.take(), ..Watch::default() };
             }
-            // The guest still has the file that was replaced.
+            // A live resync does not copy a replaced image, because it reads the file that the guest still has open.
             (Event::LiveResync | Event::Resync, Some(reason))
                 if event == Event::Resync || reason != Reason::ImageReplaced =>
             {
@@ -292,26 +296,32 @@ impl VolumeDir {
         event: Event,
     ) -> Result<Option<Damage>, VolumesError> {
         let name = instance.to_string();
-        let after_event = |mut note: Note| {
-            note.record_event(&self.path(&name), event);
-            note
-        };
+        let directory = self.path(&name);
         let Some(before) = self.note_since(instance, since) else { return Ok(None) };
-        let mut after = after_event(before.clone());
-        // Most events change nothing, and need no lock. With the lock, no restore is between its images and its note.
-        if after != before {
-            if event == Event::Stopped {
-                // Otherwise a power loss could turn their times back.
-                after.used_images().for_each(|image| _ = sync_image(&self.path(&name).join(image)));
+
+        // Most events change nothing, and need no lock.
+        let mut after = before.clone();
+        after.record_event(&directory, event);
+        if after == before {
+            return Ok(after.watch.damage);
+        }
+
+        // The images are synced first, because a power loss could otherwise turn their recorded times back.
+        if event == Event::Stopped {
+            for image in after.used_images() {
+                _ = sync_image(&directory.join(image));
             }
-            let written = self.lock_notes().and_then(|notes| {
-                let Some(current) = self.note_since(instance, since) else { return Ok(()) };
-                after = after_event(current);
-                notes.write(&name, &after)
-            });
-            if after.fork != before.fork {
-                written?;
-            }
+        }
+
+        // The event is applied again under the lock, where no restore is between replacing its images and its note.
+        let written = self.lock_notes().and_then(|notes| {
+            let Some(current) = self.note_since(instance, since) else { return Ok(()) };
+            after = current;
+            after.record_event(&directory, event);
+            notes.write(&name, &after)
+        });
+        if after.fork != before.fork {
+            written?;
         }
         Ok(after.watch.damage)
     }

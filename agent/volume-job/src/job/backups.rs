@@ -110,33 +110,45 @@ impl Job {
         Ok(Outcome { message, warnings, backups: self.describe(&target, vec![(entry, None)]) })
     }
 
+    /// Gets a target ready for a backup, and returns its catalog. Has a missing repository created, if that is
+    /// configured.
     fn open(&self, target: &mut Target<'_>) -> Result<Catalog, JobError> {
         let backups = &self.config.backups;
         let configured = target.operation.target;
-        // The configuration replaces a deadline from the command line.
-        let own_deadline =
-            self.local.next_within.filter(|within| configured.is_none() || *within != backups.schedule().interval);
-        let options = BackupOptions {
-            next_within: own_deadline.or(configured.map(|_| Duration::ZERO)),
-            mount_point: backups.mount_point.as_deref(),
-            allow_unmounted: self.spec.allow_unmounted,
-        };
+        let options = self.backup_options(configured);
         let limit = if configured.is_some() { LOCK_TIMEOUT } else { BRIEF_WAIT };
+
         let mut open =
             || when_unobstructed(limit, &self.progress, || target.operation.open_target(&mut *target.store, options));
-        let is_missing =
-            |opened: &Result<_, OperationError>| opened.as_ref().is_err_and(OperationError::is_missing_target);
         let mut opened = open();
+
         let may_create =
             configured == Some(TargetKind::Restic) && backups.restic.as_ref().is_some_and(|own| own.initialize);
-        if may_create && is_missing(&opened) {
+        if may_create && opened.as_ref().is_err_and(OperationError::is_missing_target) {
             let repository = RepositoryJob { config: &self.config, cluster: &self.cluster, progress: &self.progress };
             repository.ensure_initialized(|| {
                 opened = open();
-                !is_missing(&opened)
+                !opened.as_ref().is_err_and(OperationError::is_missing_target)
             })?;
         }
         Ok(opened?)
+    }
+
+    /// Returns the options for a backup to a `configured` target, or else to a directory from the command line.
+    fn backup_options(&self, configured: Option<TargetKind>) -> BackupOptions<'_> {
+        let backups = &self.config.backups;
+        // For a configured target, the schedule replaces a deadline from the command line, unless this job requests
+        // another interval. Zero removes that deadline.
+        let next_within = match self.local.next_within {
+            requested if configured.is_none() => requested,
+            Some(within) if within != backups.schedule().interval => Some(within),
+            _ => Some(Duration::ZERO),
+        };
+        BackupOptions {
+            next_within,
+            mount_point: backups.mount_point.as_deref(),
+            allow_unmounted: self.spec.allow_unmounted,
+        }
     }
 
     /// Returns the number of backups to keep, or `None` to keep all.
@@ -147,17 +159,21 @@ impl Job {
     /// Applies retention without waiting. If the target is busy, leaves that to a job of its own. Returns any warning.
     fn try_retention(&self, target: &mut Target<'_>) -> Option<String> {
         let error = self.keep().and_then(|keep| target.operation.apply_retention(&mut *target.store, keep).err());
-        // A directory would stay locked during the wait, and is busy only while a restore reads it.
-        let may_wait = target.operation.target == Some(TargetKind::Restic);
-        let obstacle = error.as_ref().and_then(OperationError::obstacle).filter(|_| may_wait);
-        let later = proto::VolumeJobSpec { operation: VolumeOperation::Forget.to_string(), ..self.spec.clone() };
-        if let Some(obstacle) = obstacle
-            && let Ok(job) = self.cluster.start_job(self.config.name().as_str(), later)
+
+        // Only restic gets such a job. A directory would stay locked during the wait, and is busy only while a restore
+        // reads it.
+        if target.operation.target == Some(TargetKind::Restic)
+            && let Some(obstacle) = error.as_ref().and_then(OperationError::obstacle)
         {
-            return Some(format!("job {} removes the old backups later, because of {obstacle}", job.id));
+            let later = proto::VolumeJobSpec { operation: VolumeOperation::Forget.to_string(), ..self.spec.clone() };
+            if let Ok(job) = self.cluster.start_job(self.config.name().as_str(), later) {
+                return Some(format!("job {} removes the old backups later, because of {obstacle}", job.id));
+            }
         }
+
         let recorded = target.operation.record_retention(error.as_ref());
-        Some(format!("old backups were not removed: {}", ErrorText::of(&error.or(recorded.err())?)))
+        let error = error.or(recorded.err())?;
+        Some(format!("old backups were not removed: {}", ErrorText::of(&error)))
     }
 
     /// Applies the retention that a backup had to leave.

@@ -20,15 +20,19 @@ impl Job {
         let known = self.damaged_backups();
         let outcome = work();
         let found: Vec<_> = self.damaged_backups().difference(&known).cloned().collect();
-        let kind = TargetKind::from_name(&self.spec.target).filter(|_| !found.is_empty());
-        let warnings = match kind.map(|kind| self.announce(kind, &found)) {
-            Some(Ok(warnings)) => warnings,
-            Some(Err(error)) => {
-                vec![format!("no other host was told of the damage: {}", ErrorText::of(&error).message)]
-            }
-            None => Vec::new(),
+        if found.is_empty() {
+            return outcome;
+        }
+        let Some(kind) = TargetKind::from_name(&self.spec.target) else { return outcome };
+
+        let warnings = match self.announce(kind, &found) {
+            Ok(warnings) => warnings,
+            Err(error) => vec![format!("no other host was told of the damage: {}", ErrorText::of(&error).message)],
         };
-        outcome.map(|outcome| Outcome { warnings: [outcome.warnings, warnings].concat(), ..outcome })
+
+        let mut outcome = outcome?;
+        outcome.warnings.extend(warnings);
+        Ok(outcome)
     }
 
     /// Returns the names of the requested instance's backups that this host knows to be damaged.
@@ -43,25 +47,34 @@ impl Job {
             target: kind.as_str().to_owned(),
             ..proto::VolumeJobSpec::new(operation, &self.source)
         };
+
         let mut warnings = Vec::new();
-        let mut start = |host: &str, spec| match self.cluster.start_job(host, spec) {
-            Err(error) if !error.is_unsupported_job() => {
-                warnings.push(format!("{host} was not told of the damage: {}", ErrorText::of(&error).message));
-            }
-            _ => {}
-        };
         if kind == TargetKind::Restic {
             for host in self.cluster.overview()?.reachable_hosts() {
-                start(&host, spec(VolumeOperation::RecordDamage));
+                warnings.extend(self.notify_host(&host, spec(VolumeOperation::RecordDamage)));
             }
         }
-        // Only the host of the volumes reports their damaged backups, and applies their retention.
+
+        // Only the host of the volumes reports their damaged backups and applies their retention, so it must verify
+        // them too.
         let homes = self.cluster.volumes(&self.source)?;
-        if let Some(home) = homes.first().filter(|_| homes.iter().all(|home| home.node != self.config.name().as_str()))
-        {
+        let is_elsewhere = homes.iter().all(|home| home.node != self.config.name().as_str());
+        if is_elsewhere && let Some(home) = homes.first() {
             let name = if let [only] = found { only.clone() } else { String::new() };
-            start(&home.node, proto::VolumeJobSpec { name, ..spec(VolumeOperation::Verify) });
+            let verify = proto::VolumeJobSpec { name, ..spec(VolumeOperation::Verify) };
+            warnings.extend(self.notify_host(&home.node, verify));
         }
         Ok(warnings)
+    }
+
+    /// Starts the job that tells `host` of the damage. Returns a warning if that fails, unless the host does not
+    /// support it.
+    fn notify_host(&self, host: &str, spec: proto::VolumeJobSpec) -> Option<String> {
+        match self.cluster.start_job(host, spec) {
+            Err(error) if !error.is_unsupported_job() => {
+                Some(format!("{host} was not told of the damage: {}", ErrorText::of(&error).message))
+            }
+            _ => None,
+        }
     }
 }

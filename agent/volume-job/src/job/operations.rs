@@ -48,7 +48,8 @@ impl Job {
         // Nobody would repeat an unattended job, so it waits its turn.
         let limit = if self.local.before_update { Duration::MAX } else { BRIEF_WAIT };
         let locks_now = needs_lock(kind) && !is_starting && kind != VolumeOperation::Backup;
-        let _lock = locks_now.then(|| self.lock_volumes(limit)).transpose()?;
+        let _lock = if locks_now { Some(self.lock_volumes(limit)?) } else { None };
+
         match kind {
             VolumeOperation::Backup => self.back_up(),
             VolumeOperation::Restore => self.restore(&self.target()?, "backup"),
@@ -126,38 +127,51 @@ impl Job {
         })
     }
 
+    /// Returns the backups of `verdicts` as the API reports them.
     pub(super) fn describe(&self, target: &Target<'_>, verdicts: Vec<Verdict>) -> Vec<proto::VolumeBackup> {
         let Target { store, operation } = target;
-        let volumes = |metadata: &BackupMetadata| {
-            let id = |image| metadata.ids.get(image).map(|id| id.0.clone()).unwrap_or_default();
-            metadata
-                .images
-                .iter()
-                .map(|(image, bytes)| proto::BackupVolume { image: image.clone(), id: id(image), bytes: *bytes })
-                .collect()
-        };
-        let mut history = self.volumes.read_note(&self.source.to_string()).unwrap_or_default().backups;
-        let last_test = operation.target.and_then(|kind| history.boot_tests.remove(&kind));
-        let describe = |(entry, damage): Verdict| {
-            let boot_test = last_test.as_ref().filter(|test| test.backup == entry.name);
-            let metadata = entry.metadata.as_ref().ok();
-            let other_cluster = metadata.and_then(|metadata| metadata.other_cluster(operation.cluster));
-            proto::VolumeBackup {
+        let history = self.volumes.read_note(&self.source.to_string()).unwrap_or_default().backups;
+        let last_test = operation.target.and_then(|kind| history.boot_tests.get(&kind));
+
+        let mut backups = Vec::new();
+        for (entry, damage) in verdicts {
+            let mut backup = proto::VolumeBackup {
                 instance: self.spec.instance.clone(),
                 location: store.location_of(&entry.name),
                 sequence: entry.sequence,
-                host: metadata.map(|metadata| metadata.node.to_string()).unwrap_or_default(),
-                created_at: metadata.map_or(0, |metadata| metadata.created_at.0),
-                volumes: metadata.map(volumes).unwrap_or_default(),
-                other_cluster: other_cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
                 unverified: damage.is_none() && operation.is_unverified(&**store, &entry.name),
                 damage: damage.unwrap_or_default(),
-                unreachable: false,
-                boot_test: boot_test
-                    .map(|test| proto::BootTest { at: test.at.0, failure: test.failure.clone().unwrap_or_default() }),
                 name: entry.name,
+                ..proto::VolumeBackup::default()
+            };
+
+            if let Ok(metadata) = &entry.metadata {
+                backup.host = metadata.node.to_string();
+                backup.created_at = metadata.created_at.0;
+                backup.volumes = describe_volumes(metadata);
+                if let Some(cluster) = metadata.other_cluster(operation.cluster) {
+                    backup.other_cluster = cluster.to_string();
+                }
             }
-        };
-        verdicts.into_iter().map(describe).collect()
+
+            if let Some(test) = last_test
+                && test.backup == backup.name
+            {
+                let failure = test.failure.clone().unwrap_or_default();
+                backup.boot_test = Some(proto::BootTest { at: test.at.0, failure });
+            }
+            backups.push(backup);
+        }
+        backups
     }
+}
+
+/// Returns the volumes of a backup as the API reports them.
+fn describe_volumes(metadata: &BackupMetadata) -> Vec<proto::BackupVolume> {
+    let mut volumes = Vec::new();
+    for (image, bytes) in &metadata.images {
+        let id = metadata.ids.get(image).map(|id| id.0.clone()).unwrap_or_default();
+        volumes.push(proto::BackupVolume { image: image.clone(), id, bytes: *bytes });
+    }
+    volumes
 }

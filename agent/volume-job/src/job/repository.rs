@@ -27,28 +27,39 @@ impl RepositoryJob<'_> {
         let settings = self.config.backups.restic.as_ref().ok_or(JobError::Unsupported)?;
         let client = Client { settings, node: self.config.name(), cluster: self.cluster.overview()?.id };
         let volumes = VolumeDir::new(&self.config.node.data_dir);
-        let message = if spec.operation() == Some(VolumeOperation::Initialize) {
-            client.initialize(self.progress)?;
-            "the repository exists".to_owned()
-        } else if spec.operation() == Some(VolumeOperation::RecordDamage) {
-            volumes.distrust_backups(&settings.location(), spec.instance.parse().ok().as_ref())?;
-            "this host's backups in the repository count as good only once they have been read back".to_owned()
-        } else if let Some(job) = self.delegate_prune(spec)? {
-            format!("{} prunes the repository, in job {}", job.host, job.id)
-        } else {
-            let pruned = when_unobstructed(LOCK_TIMEOUT, self.progress, || {
-                self.progress.begin(Step::Pruning, 0);
-                client.prune(self.progress)
-            });
-            if matches!(pruned, Err(OperationError::Restic(ResticError::Damaged { .. }))) {
-                // Until the next prune, the report of this error has the same effect on any host that misses this.
-                _ = volumes.distrust_backups(&settings.location(), None);
-                self.announce_damage();
+
+        let message = match spec.operation() {
+            Some(VolumeOperation::Initialize) => {
+                client.initialize(self.progress)?;
+                "the repository exists".to_owned()
             }
-            pruned?;
-            "the repository was pruned".to_owned()
+            Some(VolumeOperation::RecordDamage) => {
+                volumes.distrust_backups(&settings.location(), spec.instance.parse().ok().as_ref())?;
+                "this host's backups in the repository count as good only once they have been read back".to_owned()
+            }
+            _ => self.prune(spec, &client, &volumes)?,
         };
         Ok(Outcome { message, ..Outcome::default() })
+    }
+
+    /// Prunes the repository, or delegates that to an earlier host. Returns the job's message.
+    fn prune(&self, spec: &proto::VolumeJobSpec, client: &Client<'_>, volumes: &VolumeDir) -> Result<String, JobError> {
+        if let Some(job) = self.delegate_prune(spec)? {
+            return Ok(format!("{} prunes the repository, in job {}", job.host, job.id));
+        }
+
+        let pruned = when_unobstructed(LOCK_TIMEOUT, self.progress, || {
+            self.progress.begin(Step::Pruning, 0);
+            client.prune(self.progress)
+        });
+        if matches!(pruned, Err(OperationError::Restic(ResticError::Damaged { .. }))) {
+            // Failures are ignored here: until the next prune, the report of the error has the same effect on every
+            // host.
+            _ = volumes.distrust_backups(&client.settings.location(), None);
+            self.announce_damage();
+        }
+        pruned?;
+        Ok("the repository was pruned".to_owned())
     }
 
     /// Has the repository created, until `exists` confirms that. An earlier host may have another repository.
@@ -95,12 +106,15 @@ impl RepositoryJob<'_> {
 
     /// Returns `None` if `host` has no or another repository, or runs a release without this operation.
     fn start_on(&self, host: &str, operation: VolumeOperation) -> Result<Option<proto::VolumeJob>, JobError> {
+        // A job with a name runs only on a host with the same address for the repository. A creation has none, because
+        // two addresses may name one repository, which must still be created only once.
+        let name = if operation == VolumeOperation::Prune { self.shared_name() } else { None };
         let spec = proto::VolumeJobSpec {
             target: TargetKind::Restic.as_str().to_owned(),
-            // Two addresses may name one repository, which must still be created only once.
-            name: self.shared_name().filter(|_| operation == VolumeOperation::Prune).unwrap_or_default(),
+            name: name.unwrap_or_default(),
             ..proto::VolumeJobSpec::new(operation, &"")
         };
+
         match self.cluster.start_job(host, spec) {
             Err(error) if error.is_unsupported_job() => Ok(None),
             started => Ok(Some(started?)),

@@ -119,6 +119,7 @@ impl Job {
             if last_progress.at.elapsed() > RESTART_TIMEOUT {
                 return Err(JobError::NotRestarted(self.instance.clone()));
             }
+
             let status = self.cluster.status();
             // If the VM was stopped or removed meanwhile, no start is coming.
             let is_idle = status.as_ref().is_ok_and(|status| {
@@ -128,18 +129,22 @@ impl Job {
             if let Ok(status) = status {
                 last_progress.observe(&self.instance.vm, status.volume_jobs);
             }
+
             // A drain may have moved the instance to its standby, where it has started with the previous volumes.
             if let Err(error @ JobError::Moved { .. }) = self.ensure_not_moved() {
                 return Err(error);
             }
+
             if is_idle && suits_any_runner {
                 self.replace_stopped()?;
                 self.ensure_not_moved()?;
             } else if is_idle {
                 return Err(JobError::NotRestarted(self.instance.clone()));
             }
+
             thread::sleep(POLL_INTERVAL);
         }
+
         if self.is_replaced() { Ok(()) } else { Err(JobError::NotReplaced(self.instance.clone())) }
     }
 
@@ -148,16 +153,19 @@ impl Job {
         let instance = &self.instance;
         let not_started = |reason| JobError::NotStarted { instance: instance.clone(), reason };
         let refused = |error| not_started(ErrorText::of(&error).message);
+
         let Some(shown) = self.cluster.instance(instance).map_err(refused)? else {
             return Ok(Some(format!("{instance} is not declared, so it was not started")));
         };
-        // After a restart, a stopped VM was stopped by someone else.
+
+        // If the VM is stopped after this job's restart, someone else has stopped it, so it is not started again.
         if shown.state() == Some(InstanceState::Stopped) && self.progress.report().step != Step::Restarting {
             self.cluster.start(instance).map_err(refused)?;
         }
         if at == StartAt::ThisHost {
             self.cluster.move_to(instance, self.config.name()).map_err(refused)?;
         }
+
         self.progress.begin(Step::Starting, 0);
         self.recorder.publish_progress()?;
         let began = Instant::now();

@@ -37,13 +37,17 @@ impl Job {
         let target = Target { store, operation: Operation { instance: &self.source, ..operation } };
         let chosen = target.operation.choose(&catalog, self.name())?;
         self.ensure_common_image(chosen, role)?;
-        let newer = catalog.passed_over(chosen, target.operation.cluster).filter(|_| self.name().is_none());
-        let mut warnings = Vec::from_iter(newer.map(|Backup { name, .. }| {
-            format!("{name} is newer, but has a volume that was replaced since; select it with --at")
-        }));
+
+        let mut warnings = Vec::new();
+        if self.name().is_none()
+            && let Some(Backup { name, .. }) = catalog.passed_over(chosen, target.operation.cluster)
+        {
+            warnings.push(format!("{name} is newer, but has a volume that was replaced since; select it with --at"));
+        }
         if self.spec.operation() == Some(VolumeOperation::PlanRestore) {
             warnings.extend(operation.exclusion_warnings(chosen, role));
         }
+
         let verdicts = catalog.get(chosen.name).map(|entry| target.operation.known_verdict(&*target.store, entry));
         Ok(Outcome { warnings, backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
     }
@@ -101,6 +105,7 @@ impl Job {
     ) -> Result<Outcome, JobError> {
         self.progress.check().map_err(OperationError::from)?;
         let aside = self.volumes.path(&self.volumes.next_aside_name(&self.instance.to_string()));
+
         if self.spec.restart && role == Role::Own && self.is_placed_here()? {
             self.replace_at_restart(&staged, None)?;
         } else {
@@ -114,11 +119,13 @@ impl Job {
             self.wait_until_reported()?;
         }
         self.release_restored_copy()?;
+
         let mut warnings = std::mem::take(&mut staged.warnings);
         if self.spec.restart {
             let at = if role == Role::Moved { StartAt::ThisHost } else { StartAt::ItsHost };
             warnings.extend(self.start(at)?);
         }
+
         let instance = &self.instance;
         let message = match role {
             Role::Copy => format!(
@@ -233,43 +240,55 @@ impl Job {
         let instance = self.instance.clone();
         let own = self.config.name();
         let shown = self.cluster.instance(&instance)?;
-        let has_no_volumes = shown.as_ref().is_some_and(|shown| shown.volumes_host.is_empty() && shown.disk_mib == 0);
+        let may_replace = self.spec.replace == Some(true);
+
         // A stopped instance is tied to its host even if it has never created its volumes.
-        let home = shown.map(|shown| shown.volumes_host);
-        let is_declared = home.is_some();
+        let home = shown.as_ref().map(|shown| shown.volumes_host.clone());
         let other_home = home.filter(|node| !node.is_empty() && node != own.as_str());
         let is_taken = match self.cluster.obstacle_to_new_volumes(&instance, own)? {
             Some(ImportError::Taken { .. }) => true,
             Some(obstacle) => return Err(JobError::Import(obstacle)),
             None => other_home.is_some(),
         };
+
+        // An instance without volumes gets a copy.
         if !is_taken && self.volumes.images(&instance.to_string())?.is_some_and(|images| images.is_empty()) {
-            if self.spec.replace == Some(true) && !is_declared {
-                return Err(JobError::NothingToReplace(instance));
-            }
-            if self.spec.replace == Some(true) && has_no_volumes {
-                return Err(JobError::NoVolumesToReplace(instance));
-            }
-            return Ok(Role::Copy);
+            return match shown {
+                None if may_replace => Err(JobError::NothingToReplace(instance)),
+                Some(shown) if may_replace && shown.volumes_host.is_empty() && shown.disk_mib == 0 => {
+                    Err(JobError::NoVolumesToReplace(instance))
+                }
+                _ => Ok(Role::Copy),
+            };
         }
+
+        // Existing volumes are replaced only on request.
         if instance == self.source {
             return Err(JobError::CopyOntoItself(instance));
         }
-        if self.spec.replace != Some(true) {
+        if !may_replace {
             return Err(if is_taken { JobError::Taken(instance) } else { JobError::Exists(instance) });
         }
+        self.ensure_replaceable(other_home)?;
+        Ok(Role::Replacement)
+    }
+
+    /// Checks that the instance is stopped, and that neither its volumes nor `other_home` tie it to another host.
+    fn ensure_replaceable(&self, other_home: Option<String>) -> Result<(), JobError> {
         self.ensure_not_moving()?;
-        self.ensure_stopped().map_err(|error| match error {
-            JobError::Operation(OperationError::Running { .. }) => {
-                JobError::RecipientRuns { vm: instance.vm.to_string() }
+        match self.ensure_stopped() {
+            Err(JobError::Operation(OperationError::Running { .. })) => {
+                return Err(JobError::RecipientRuns { vm: self.instance.vm.to_string() });
             }
-            other => other,
-        })?;
-        let mut elsewhere = self.cluster.volumes(&instance)?;
-        elsewhere.retain(|found| found.node != own.as_str() && found.state() != Some(VolumeState::Unused));
+            stopped => stopped?,
+        }
+
+        let own = self.config.name().as_str();
+        let mut elsewhere = self.cluster.volumes(&self.instance)?;
+        elsewhere.retain(|found| found.node != own && found.state() != Some(VolumeState::Unused));
         match elsewhere.pop().map(|found| found.node).or(other_home) {
-            Some(node) => Err(JobError::RecipientElsewhere { instance, node }),
-            None => Ok(Role::Replacement),
+            Some(node) => Err(JobError::RecipientElsewhere { instance: self.instance.clone(), node }),
+            None => Ok(()),
         }
     }
 

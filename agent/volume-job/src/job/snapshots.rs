@@ -23,31 +23,50 @@ impl Job {
     fn find_snapshots(&self) -> Result<(AllSnapshots<'_>, Vec<String>), JobError> {
         let own = self.config.name();
         let mut listings = Listings::from([(own.clone(), HostListing::read(&self.volumes, &self.source)?)]);
+
         let members = if self.spec.local_only { Vec::new() } else { self.cluster.overview()?.hosts };
-        let names = |is_alive: bool| {
-            let hosts = members.iter().filter(move |host| host.alive == is_alive && host.name != own.as_str());
-            hosts.filter_map(|host| host.name.parse::<NodeName>().ok())
-        };
-        let mut unreachable: BTreeSet<_> = names(false).collect();
+        let mut others = Vec::new();
+        let mut unreachable = BTreeSet::new();
+        for member in members.iter().filter(|member| member.name != own.as_str()) {
+            let Ok(host) = member.name.parse::<NodeName>() else { continue };
+            if member.alive {
+                others.push(host);
+            } else {
+                unreachable.insert(host);
+            }
+        }
         let mut warnings: Vec<_> =
             unreachable.iter().map(|host| format!("{host} is unreachable, and may have further snapshots")).collect();
-        let others: Vec<_> = names(true).collect();
-        for (host, reply) in others.iter().zip(self.cluster.host_snapshots(&others, &self.source)?) {
-            let reply = reply.map_err(|status| status.message().to_owned());
-            match reply.and_then(|listing| serde_json::from_slice(&listing).map_err(|error| error.to_string())) {
-                Ok(listing) => drop(listings.insert(host.clone(), listing)),
+
+        let replies = self.cluster.host_snapshots(&others, &self.source)?;
+        for (host, reply) in others.into_iter().zip(replies) {
+            let listing = match reply {
+                Ok(json) => serde_json::from_slice::<HostListing>(&json).map_err(|error| error.to_string()),
+                Err(status) => Err(status.message().to_owned()),
+            };
+            match listing {
+                Ok(listing) => {
+                    listings.insert(host, listing);
+                }
                 Err(why) => {
                     warnings.push(format!("cannot list the snapshots on {host}: {why}"));
-                    unreachable.insert(host.clone());
+                    unreachable.insert(host);
                 }
             }
         }
+
+        // The host with the volumes has the current index, so those of the other hosts may be outdated.
         self.volumes.index_snapshots(&self.source, own, &listings);
         if self.volumes.has_index(&self.source) {
-            listings.iter_mut().filter(|(host, _)| *host != own).for_each(|(_, listing)| listing.forget_index());
+            for (host, listing) in &mut listings {
+                if host != own {
+                    listing.forget_index();
+                }
+            }
         }
+
+        // An indexed host without a listing has been removed from the cluster, or is unreachable.
         if !self.spec.local_only {
-            // These have been removed from the cluster, or are unreachable.
             let indexed = listings.values().flat_map(HostListing::indexed_hosts);
             unreachable.extend(indexed.filter(|host| !listings.contains_key(*host)).cloned());
         }
@@ -76,9 +95,13 @@ impl Job {
         let (all, warnings) = self.find_snapshots()?;
         let automatic: Vec<_> = all.located().iter().filter(|found| found.stored.updated_from.is_some()).collect();
         let needed = automatic.iter().rfind(|found| found.stored.updated_from.as_ref() == Some(runner));
+
         // If no other runner has started since that snapshot, the volumes are used as they are.
         let is_unused = self.has_data_of(runner) && needed == automatic.last();
-        needed.filter(|_| !is_unused).map_or(Ok(()), |found| ensure_reachable(found))?;
+        if !is_unused && let Some(needed) = needed {
+            ensure_reachable(needed)?;
+        }
+
         Ok((Target { store: Box::new(all), operation: self.operation() }, warnings))
     }
 

@@ -23,8 +23,11 @@ pub fn when_unobstructed<T>(
     let mut delay = FIRST_DELAY;
     loop {
         let result = attempt();
-        let obstacle = result.as_ref().err().and_then(OperationError::obstacle);
-        let Some(obstacle) = obstacle.filter(|_| began.elapsed() < limit) else { return result };
+        let Some(obstacle) = result.as_ref().err().and_then(OperationError::obstacle) else { return result };
+        if began.elapsed() >= limit {
+            return result;
+        }
+
         progress.begin(Step::Waiting, 0);
         progress.set_detail(obstacle);
         let due = Instant::now() + delay;

@@ -150,6 +150,7 @@ impl Snapshot {
         Monitor::connect(&self.directory, &self.socket)
     }
 
+    /// Starts preserving the attached `images` at one point in time, and exports them. Returns the export name of each.
     fn begin(
         &self,
         images: &[String],
@@ -160,6 +161,7 @@ impl Snapshot {
         if priority == Priority::Guest && version(&mut monitor)? < BREAKS_SNAPSHOTS_SINCE {
             return Err(SnapshotError::OldQemu);
         }
+
         let mut exports = BTreeMap::new();
         let mut actions = Vec::new();
         let mut access_nodes = Vec::new();
@@ -173,37 +175,44 @@ impl Snapshot {
             if format != "raw" {
                 return Err(SnapshotError::NotRaw);
             }
-            let own = format!("{NAME_PREFIX}{number}");
-            self.add_overlay(&mut monitor, number, &own, &node, bytes)?;
-            let mut save = json!({
-                "job-id": own, "device": node, "target": own, "sync": "none", "auto-dismiss": false
+
+            let name = format!("{NAME_PREFIX}{number}");
+            self.add_overlay(&mut monitor, number, &name, &node, bytes)?;
+
+            let mut backup_job = json!({
+                "job-id": name, "device": node, "target": name, "sync": "none", "auto-dismiss": false
             });
-            let mut options = json!({ "type": "nbd", "id": own, "node-name": own, "name": own });
+            let mut options = json!({ "type": "nbd", "id": name, "node-name": name, "name": name });
             if priority == Priority::Guest {
                 let filter = format!("{FILTER_PREFIX}{number}");
                 let access = format!("{ACCESS_PREFIX}{number}");
-                save["filter-node-name"] = json!(filter);
-                save["on-cbw-error"] = json!("break-snapshot");
+                backup_job["filter-node-name"] = json!(filter);
+                backup_job["on-cbw-error"] = json!("break-snapshot");
                 options["node-name"] = json!(access);
                 access_nodes.push(json!({ "driver": "snapshot-access", "node-name": access, "file": filter }));
             }
+
             // In this order, no write can fall between the snapshot and either bitmap.
             actions.extend(tracking.map(|tracking| tracking.start_action(&node)));
-            actions.push(json!({ "type": "blockdev-backup", "data": save }));
+            actions.push(json!({ "type": "blockdev-backup", "data": backup_job }));
             if let Some(tracking) = tracking
                 && let Some(base) = tracking.keep_only_base(&mut monitor, &node)?
             {
                 actions.extend(copy_actions(&node, &base));
                 options["bitmaps"] = json!([{ "node": node, "name": CHANGES }]);
             }
+
             export_options.push(options);
-            exports.insert(image, own);
+            exports.insert(image, name);
         }
+
+        // A single transaction gives all disks the same point in time.
         monitor.execute("transaction", &json!({ "actions": actions }))?;
         for node in &access_nodes {
             monitor.execute("blockdev-add", node)?;
         }
-        // QEMU does not replace a socket left by a killed VM.
+
+        // A killed VM may have left its socket, which QEMU does not replace.
         _ = fs::remove_file(self.directory.join(NBD_SOCKET));
         monitor.execute("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": NBD_SOCKET } } }))?;
         for options in &export_options {
@@ -217,31 +226,35 @@ impl Snapshot {
         &self,
         monitor: &mut Monitor,
         number: usize,
-        own: &str,
+        name: &str,
         node: &str,
         bytes: u64,
     ) -> Result<(), SnapshotError> {
+        // The file has no name, so QEMU receives its descriptor.
         let volumes = self.directory.parent().unwrap_or(&self.directory);
         let overlay = anonymous_file(volumes).map_err(SnapshotError::Overlay)?;
-        let set = FIRST_FDSET + number;
-        let file = format!("{own}-file");
-        monitor.add_fd(set, &overlay)?;
-        let lent = format!("/dev/fdset/{set}");
-        monitor.execute("blockdev-add", &json!({ "driver": "file", "node-name": file, "filename": lent }))?;
-        let format = json!({ "driver": "qcow2", "file": file, "size": bytes });
-        monitor.execute("blockdev-create", &json!({ "job-id": own, "options": format }))?;
+        let fdset = FIRST_FDSET + number;
+        monitor.add_fd(fdset, &overlay)?;
+        let file_node = format!("{name}-file");
+        let filename = format!("/dev/fdset/{fdset}");
+        monitor.execute("blockdev-add", &json!({ "driver": "file", "node-name": file_node, "filename": filename }))?;
+
+        // QEMU formats the file in a job, which must conclude before the overlay can be opened.
+        let format = json!({ "driver": "qcow2", "file": file_node, "size": bytes });
+        monitor.execute("blockdev-create", &json!({ "job-id": name, "options": format }))?;
         let began = Instant::now();
         loop {
-            let job = jobs(monitor)?.into_iter().find(|job| job.id == own);
+            let job = jobs(monitor)?.into_iter().find(|job| job.id == name);
             match job {
                 Some(Job { error: Some(error), .. }) => return Err(SnapshotError::Save(error)),
                 Some(job) if job.status != "concluded" => wait_for_job(began)?,
                 _ => break,
             }
         }
-        monitor.execute("job-dismiss", &json!({ "id": own }))?;
-        let overlay = json!({ "driver": "qcow2", "node-name": own, "file": file, "backing": node });
-        monitor.execute("blockdev-add", &overlay)?;
+        monitor.execute("job-dismiss", &json!({ "id": name }))?;
+
+        let overlay_node = json!({ "driver": "qcow2", "node-name": name, "file": file_node, "backing": node });
+        monitor.execute("blockdev-add", &overlay_node)?;
         Ok(())
     }
 
@@ -252,31 +265,19 @@ impl Snapshot {
         if let Some(instance) = &instance {
             wait_while_suspended(instance);
         }
+
         let mut monitor = self.monitor()?;
-        // This fails if no server is running.
+        // The error is ignored, because the command fails if no server is running.
         _ = monitor.execute("nbd-server-stop", &json!({}));
         delete_nodes(&mut monitor, ACCESS_PREFIX)?;
-        let began = Instant::now();
-        loop {
-            let jobs = jobs(&mut monitor)?;
-            for Job { id, status, .. } in &jobs {
-                match status.as_str() {
-                    "concluded" => monitor.execute("job-dismiss", &json!({ "id": id }))?,
-                    "aborting" | "null" => Value::Null,
-                    _ => monitor.execute("job-cancel", &json!({ "id": id }))?,
-                };
-            }
-            if jobs.iter().all(|job| job.status == "concluded") {
-                break;
-            }
-            wait_for_job(began)?;
-        }
+        cancel_jobs(&mut monitor)?;
         delete_nodes(&mut monitor, NAME_PREFIX)?;
         for set in all(&monitor.execute("query-fdsets", &json!({}))?) {
             if set["fdset-id"].as_u64() >= Some(FIRST_FDSET as u64) {
                 monitor.execute("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
             }
         }
+
         // QEMU pauses the guest if the overlay ran out of space. If this fails, the guest monitor tries again.
         if let Some(instance) = &instance
             && monitor.execute("query-status", &json!({}))?["status"] == "io-error"
@@ -297,6 +298,25 @@ impl Drop for Snapshot {
         {
             _ = fs::remove_file(self.directory.join(NBD_SOCKET));
         }
+    }
+}
+
+/// Cancels a backup's jobs, and dismisses each once it has concluded.
+fn cancel_jobs(monitor: &mut Monitor) -> Result<(), SnapshotError> {
+    let began = Instant::now();
+    loop {
+        let jobs = jobs(monitor)?;
+        for Job { id, status, .. } in &jobs {
+            match status.as_str() {
+                "concluded" => monitor.execute("job-dismiss", &json!({ "id": id }))?,
+                "aborting" | "null" => Value::Null,
+                _ => monitor.execute("job-cancel", &json!({ "id": id }))?,
+            };
+        }
+        if jobs.iter().all(|job| job.status == "concluded") {
+            return Ok(());
+        }
+        wait_for_job(began)?;
     }
 }
 

@@ -6,7 +6,7 @@ use super::*;
 fn backup(name: &str, sequence: u64, volumes: &str) -> Entry {
     let pairs = || volumes.split(' ').map(|volume| volume.split_once('=').unwrap());
     let images: BTreeMap<_, _> = pairs().map(|(image, _)| (image, 1)).collect();
-    let ids: BTreeMap<_, _> = pairs().filter(|_| sequence > 0).collect();
+    let ids: BTreeMap<_, _> = if sequence > 0 { pairs().collect() } else { BTreeMap::new() };
     let json =
         serde_json::json!({ "instance": "db-0", "node": "alpha", "images": images, "sequence": sequence, "ids": ids });
     Entry::new(name.to_owned(), BackupMetadata::parse(json.to_string().as_bytes()).unwrap())

@@ -12,6 +12,7 @@
 
 mod incremental;
 mod pieces;
+mod stored_image;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write as _};
@@ -24,6 +25,7 @@ use blixard_sys::{durable, ignore_missing};
 use incremental::{Base, Plan};
 use pieces::{PiecedImage, Reader};
 use rustix::fs::{SeekFrom, seek};
+use stored_image::StoredImage;
 
 use super::{Reuse, Store};
 use crate::backup::capture::Capture;
@@ -33,9 +35,7 @@ use crate::backup::error::OperationError;
 use crate::files::space::{HOST_RESERVE_BYTES, Space, ensure_free};
 use crate::files::{anonymous_file, names_in};
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
-use crate::volumes::copy::{
-    CopyError, Disk, FileDisk, ImageFile, copy, reflink, stored_checksum, supports_reflinks, verify_copy,
-};
+use crate::volumes::copy::{Disk, FileDisk, ImageFile, copy, reflink, supports_reflinks, verify_copy};
 use crate::volumes::progress::{Progress, Step};
 use crate::volumes::{VolumeDir, random_hex};
 
@@ -231,11 +231,15 @@ impl DirectoryStore {
             }
             copies.push((image, target));
         }
+
+        // The verification reads only the copies, so the guest is released first.
         capture.finish()?;
+
         progress.begin(Step::Verifying, metadata.total_bytes());
         for (image, target) in copies {
             match metadata.checksums.get(image) {
                 Some(checksum) => verify_copy(&target, checksum, progress).map_err(OperationError::copying(image))?,
+                // A reflink has no checksum, but still has to be synced.
                 None => target.sync_all().map_err(&written)?,
             }
         }
@@ -338,7 +342,7 @@ impl Store for DirectoryStore {
             return None;
         }
 
-        let mut base = base.filter(|_| self.is_incremental);
+        let mut base = if self.is_incremental { base } else { None };
         let mut warning = None;
         if self.is_incremental
             && let Err(error) = self.probe(|path, _| fs::hard_link(path, path.with_extension("link")))
@@ -348,10 +352,13 @@ impl Store for DirectoryStore {
                 Some(format!("the backup is a full copy, because hard links fail in {}: {error}", self.location()));
         }
 
-        let bitmap = base.and_then(|base| base.metadata.incremental.as_ref()).map(|made| made.bitmap.clone());
+        let base_bitmap = match base.and_then(|base| base.metadata.incremental.as_ref()) {
+            Some(incremental) if reuse == Reuse::IfUnchanged => Some(incremental.bitmap.clone()),
+            _ => None,
+        };
         self.plan = Some(Plan {
             base: base.map(|base| Base { path: self.path(base.name), metadata: base.metadata.clone() }),
-            tracking: Tracking { base: bitmap.filter(|_| reuse == Reuse::IfUnchanged), next: random_hex(16) },
+            tracking: Tracking { base: base_bitmap, next: random_hex(16) },
         });
         warning
     }
@@ -464,53 +471,12 @@ impl Store for DirectoryStore {
         if target.is_some() && self.contents == Contents::Backups {
             self.protect(backup.name);
         }
-        let path = self.path(backup.name).join(image);
-        let damaged = |reason: String| OperationError::Damaged {
-            name: backup.name.to_owned(),
-            reason: format!("{} {reason}", image.escape_debug()),
-        };
-        let unreadable = |error: io::Error| match error.kind() {
-            io::ErrorKind::PermissionDenied => OperationError::Read { path: path.clone(), source: error },
-            _ => damaged(format!("cannot be read: {error}")),
-        };
-        let failed = |error: CopyError| match error {
-            CopyError::Read(error) => unreadable(error),
-            error => OperationError::copying(image)(error),
-        };
-        let noted = backup.metadata.images[image];
+
+        let stored = StoredImage::new(self, backup, image);
         if backup.metadata.incremental.is_some() {
-            let pieces = pieces::list(&path).map_err(unreadable)?;
-            if !pieces::is_complete(&pieces, backup.metadata, image) {
-                return Err(damaged(INCOMPLETE.to_owned()));
-            }
-            let outcome = match target {
-                Some(target) => self.reader().assemble(&path, &pieces, noted, target, progress).map(Some),
-                None => self.reader().verify(&path, &pieces, noted, progress).map(|()| None),
-            };
-            return outcome.map_err(failed);
-        }
-        let source = File::open(&path).map_err(unreadable)?;
-        let mut disk = FileDisk::whole(&source).map_err(unreadable)?;
-        if disk.bytes != noted {
-            return Err(damaged(format!("has {} bytes, expected {noted}", disk.bytes)));
-        }
-        let expected = backup.metadata.checksums.get(image);
-        let clone = target.filter(|target| reflink(&source, target));
-        if let Some(clone) = clone {
-            clone.sync_all().map_err(CopyError::Write).map_err(OperationError::copying(image))?;
-        }
-        let found = match (clone, target) {
-            // The file system guarantees that a reflink is equal, and there is nothing else to compare it with.
-            (Some(_), _) if expected.is_none() => return Ok(progress.advance(noted).map(|()| None)?),
-            (None, Some(target)) => copy(&mut disk, target, progress),
-            _ => stored_checksum(clone.unwrap_or(&source), progress),
-        };
-        match found {
-            Err(error) => Err(failed(error)),
-            Ok(found) if expected.is_some_and(|expected| *expected != found) => {
-                Err(damaged("does not match its checksum".to_owned()))
-            }
-            Ok(found) => Ok(clone.is_none().then_some(found)),
+            stored.read_pieces(target, progress)
+        } else {
+            stored.read_file(target, progress)
         }
     }
 

@@ -92,6 +92,19 @@ impl<'a> Repository<'a> {
         Ok(Catalog::new(self.location(), format!("backup of {}", self.instance), entries))
     }
 
+    /// Returns the id of the snapshot that holds an image of `backup`, as of the last listing.
+    fn snapshot_id(&self, backup: Backup<'_>, image: &str) -> Option<String> {
+        let groups = self.groups.borrow();
+        let mut matching = groups.iter().filter(|group| group.metadata == *backup.metadata);
+        matching.find_map(|group| group.images.get(image)).cloned()
+    }
+
+    /// Returns the option that selects the snapshots of `group`.
+    fn tag_filter(&self, group: &Group) -> String {
+        let cluster = group.metadata.cluster.map(|cluster| format!(",cluster={cluster}")).unwrap_or_default();
+        format!("{},backup={}{cluster}", instance_tags(&self.instance), group.name)
+    }
+
     /// Reads one file of a snapshot, and returns its checksum and its size.
     fn dump(
         &self,
@@ -171,22 +184,26 @@ impl Store for Repository<'_> {
     ) -> Result<BackupMetadata, OperationError> {
         let tags = listing::all_tags(name, &metadata);
         let host = format!("--host={}", self.client.node);
+
         progress.begin(Step::Copying, metadata.total_bytes());
-        for (image, left) in metadata.images.keys().zip((0..metadata.images.len()).rev()) {
+        for (index, image) in metadata.images.keys().enumerate() {
             let file_name = format!("--stdin-filename={image}");
             let mut arguments: Vec<_> = self.client.settings.extra_backup_args.iter().map(String::as_str).collect();
             // `--force` skips the search for a parent snapshot, which is of no use for a stream.
             arguments.extend(["--stdin", "--quiet", "--force", &file_name, &host, &tags]);
             arguments.extend(Client::lock_wait_option());
             let mut restic = self.client.spawn("backup", &arguments, Stream::Input, progress)?;
+
             let sent = send(&mut *capture.disk(image)?, &mut restic, progress);
             progress.check()?;
             match sent {
                 Err(CopyError::Write(error)) => return Err(restic.abort(&error).into()),
                 sent => sent.map_err(OperationError::copying(image))?,
             }
-            // The end of the last input completes the backup.
-            if left == 0 {
+
+            // The end of the last input completes the backup, so the capture must be confirmed as consistent first.
+            let is_last = index + 1 == metadata.images.len();
+            if is_last {
                 capture.finish()?;
             }
             restic.wait()?;
@@ -211,55 +228,68 @@ impl Store for Repository<'_> {
         target: Option<&File>,
         progress: &Progress,
     ) -> Result<Option<Checksum>, OperationError> {
-        let damaged = |reason: String| OperationError::Damaged {
-            name: backup.name.to_owned(),
-            reason: format!("{} {reason}", image.escape_debug()),
+        let damaged = |reason: &str| OperationError::damaged_image(backup.name, image, reason);
+        let Some(id) = self.snapshot_id(backup, image) else {
+            return Err(damaged("has no snapshot"));
         };
-        let find = |group: &Group| group.images.get(image).filter(|_| group.metadata == *backup.metadata).cloned();
-        let id = self.groups.borrow().iter().find_map(find).ok_or_else(|| damaged("has no snapshot".to_owned()))?;
         let noted = backup.metadata.images[image];
         let done_bytes = progress.report().done_bytes;
-        let mut earlier_indexes = None::<BTreeSet<String>>;
+
+        let mut earlier_indexes: Option<BTreeSet<String>> = None;
         for _ in 0..MAX_READS {
             let error = match self.dump(&id, image, target, progress) {
                 Ok((checksum, bytes)) if bytes == noted => return Ok(Some(checksum)),
-                Ok((_, bytes)) => return Err(damaged(format!("has {bytes} bytes, expected {noted}"))),
+                Ok((_, bytes)) => return Err(damaged(&format!("has {bytes} bytes, expected {noted}"))),
                 Err(OperationError::Restic(error)) if error.suggests_damage() => error,
                 Err(error) => return Err(error),
             };
+
+            // If no index has disappeared since the last failure, no prune explains this one.
             let indexes = self.client.ids("index", progress)?;
             if earlier_indexes.is_some_and(|earlier| earlier.is_subset(&indexes)) {
-                return Err(damaged(format!("cannot be read: {error}")));
+                return Err(damaged(&format!("cannot be read: {error}")));
             }
             earlier_indexes = Some(indexes);
+
+            // The next attempt starts from the beginning of the image.
             progress.rewind(done_bytes);
-            let emptied = target.map_or(Ok(()), |target| target.set_len(0));
-            emptied.map_err(CopyError::Write).map_err(OperationError::copying(image))?;
+            if let Some(target) = target {
+                target.set_len(0).map_err(CopyError::Write).map_err(OperationError::copying(image))?;
+            }
         }
         Err(ResticError::Changing.into())
     }
 
     fn kept_by_policy(&self, backups: &[Backup<'_>], progress: &Progress) -> Result<BTreeSet<String>, OperationError> {
-        if self.client.settings.prune_opts.is_empty() || backups.is_empty() {
+        let prune_opts = &self.client.settings.prune_opts;
+        if prune_opts.is_empty() || backups.is_empty() {
             return Ok(BTreeSet::new());
         }
+
         let groups = self.groups.borrow();
-        let group_of = |backup: &Backup<'_>| groups.iter().find(|group| group.metadata == *backup.metadata);
-        let filter = |group: &Group| {
-            let cluster = group.metadata.cluster.map(|cluster| format!(",cluster={cluster}")).unwrap_or_default();
-            format!("{},backup={}{cluster}", instance_tags(&self.instance), group.name)
-        };
-        let filters: Vec<_> = backups.iter().filter_map(group_of).map(filter).collect();
-        let mut arguments: Vec<_> =
-            self.client.settings.prune_opts.iter().chain(&filters).map(String::as_str).collect();
-        // By default, each host would keep its own share.
+        let mut listed = Vec::new();
+        for backup in backups {
+            if let Some(group) = groups.iter().find(|group| group.metadata == *backup.metadata) {
+                listed.push((backup.name, group));
+            }
+        }
+
+        let filters: Vec<_> = listed.iter().map(|(_, group)| self.tag_filter(group)).collect();
+        let mut arguments: Vec<_> = prune_opts.iter().chain(&filters).map(String::as_str).collect();
+        // By default, restic also groups by host, so each host would keep its own share of the backups.
         arguments.extend(["--dry-run", NO_LOCK, "--group-by=paths"]);
         let policies = self.client.query::<Policy>("forget", &arguments, progress)?.items;
-        let kept: BTreeSet<_> =
-            policies.into_iter().flat_map(|policy| policy.keep.unwrap_or_default()).map(|kept| kept.id).collect();
-        let is_kept =
-            |backup: &&Backup<'_>| group_of(backup).is_some_and(|group| group.ids.iter().any(|id| kept.contains(id)));
-        Ok(backups.iter().filter(is_kept).map(|backup| backup.name.to_owned()).collect())
+        let kept_snapshots = policies.into_iter().flat_map(|policy| policy.keep.unwrap_or_default());
+        let kept_ids: BTreeSet<_> = kept_snapshots.map(|snapshot| snapshot.id).collect();
+
+        // A backup stays if the policy keeps any of its snapshots.
+        let mut kept = BTreeSet::new();
+        for (name, group) in listed {
+            if group.ids.iter().any(|id| kept_ids.contains(id)) {
+                kept.insert(name.to_owned());
+            }
+        }
+        Ok(kept)
     }
 
     fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError> {

@@ -110,6 +110,7 @@ impl Source {
         if !directory.join("current").exists() {
             return Err(AdoptError::NoVm(directory));
         }
+
         let runner = Survey::of(&Runner::new(directory.join("current")), &directory.join("toplevel"));
         let declared_images = runner.images.clone();
         let shares = runner.shares.clone();
@@ -124,6 +125,7 @@ impl Source {
             directory,
             runner,
         };
+
         for image in declared_images {
             source.add_volume(image);
         }
@@ -168,16 +170,20 @@ impl Source {
 
     fn add_volume(&mut self, declared: String) {
         let path = self.directory.join(&declared);
-        let name = path.file_name().and_then(|name| name.to_str()).filter(|_| path.parent() == Some(&self.directory));
-        // An image that does not exist yet is created at the first start, as before.
-        match name.filter(|name| self.images.contains_key(*name) || !path.exists()) {
-            Some(name) if name == declared => {}
-            Some(name) => self.path_changes.push(PathChange { option: "image", from: declared, to: name.to_owned() }),
-            None => {
-                self.left_behind.push(self.resolve(&declared));
-                self.pin("image", declared);
+        // An image that does not exist yet counts as a volume too, because the first start creates it.
+        if path.parent() == Some(&self.directory)
+            && let Some(name) = path.file_name().and_then(|name| name.to_str())
+            && (self.images.contains_key(name) || !path.exists())
+        {
+            if name != declared {
+                self.path_changes.push(PathChange { option: "image", from: declared, to: name.to_owned() });
             }
+            return;
         }
+
+        // Any other image is used in place.
+        self.left_behind.push(self.resolve(&declared));
+        self.pin("image", declared);
     }
 
     fn add_share(&mut self, WritableShare { source: declared, tag, mount_point }: WritableShare) {
@@ -226,8 +232,12 @@ impl Source {
     /// Returns a declared path as an absolute one. A link such as `data.img` to a block device yields the device.
     fn resolve(&self, declared: &str) -> PathBuf {
         let path = self.directory.join(declared);
-        let target = fs::read_link(&path).ok().filter(|_| Path::new(declared).is_relative());
-        target.map_or(path, |target| self.directory.join(target))
+        if Path::new(declared).is_relative()
+            && let Ok(target) = fs::read_link(&path)
+        {
+            return self.directory.join(target);
+        }
+        path
     }
 
     /// Records that the VM keeps using a path on this host, which it must then declare as an absolute path.
@@ -248,6 +258,7 @@ fn images(directory: &Path, runner: &Survey) -> Result<BTreeMap<String, Image>, 
         let entry = entry.map_err(|source| unreadable(directory, source))?;
         let link = entry.path();
         let Ok(name) = entry.file_name().into_string() else { continue };
+
         let is_expected = runner.images.contains(&name) || VolumeDir::is_volume(&name, 1);
         let file = match fs::metadata(&link) {
             Ok(file) => file,
@@ -255,6 +266,7 @@ fn images(directory: &Path, runner: &Survey) -> Result<BTreeMap<String, Image>, 
             Err(source) if is_expected => return Err(AdoptError::MissingImage { link, source }),
             Err(_) => continue,
         };
+
         if file.is_file() && VolumeDir::is_volume(&name, file.len()) {
             // The hypervisor's user can write to this directory, and must not get another user's file as a volume.
             let owner = entry.metadata().map_err(|source| unreadable(&link, source))?.uid();

@@ -6,7 +6,7 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{OFlags, major, minor};
 
@@ -24,45 +24,72 @@ pub fn compare(root: &Path, image: &File, progress: &Progress) -> Result<(), Sou
     let mut linked = HashMap::new();
     while let Some((path, number)) = pending.pop() {
         progress.check()?;
-        let unreadable = |source| SourceError::ReadEntry { path: path.clone(), source };
-        let lost = |property| Err(SourceError::NotPreserved { path: path.clone(), property });
-        let entry = fs::symlink_metadata(&path).map_err(unreadable)?;
+        let entry = fs::symlink_metadata(&path).map_err(unreadable(&path))?;
         let inode = volume.inode(number).map_err(SourceError::Write)?;
+
+        // All links to one file must share an inode in the volume too, which is then compared only once.
         if entry.is_file() && entry.nlink() > 1 {
             match linked.insert((entry.dev(), entry.ino()), number) {
                 Some(first) if first == number => continue,
-                Some(_) => return lost("hard link"),
+                Some(_) => return Err(SourceError::NotPreserved { path, property: "hard link" }),
                 None => {}
             }
         }
-        if let Some(property) = differing_property(&volume, &inode, &path, &entry).map_err(unreadable)? {
-            return lost(property);
+
+        if let Some(property) = differing_property(&volume, &inode, &path, &entry).map_err(unreadable(&path))? {
+            return Err(SourceError::NotPreserved { path, property });
         }
+
         if entry.is_file() {
-            let file = open_file(&path, OFlags::RDONLY).map_err(unreadable)?;
-            let expected = checksum(&mut FileDisk::whole(&file).map_err(unreadable)?, progress)?;
-            // Each file counts once towards the progress.
-            let found = checksum(&mut volume.contents(&inode).map_err(SourceError::Write)?, &Progress::default())?;
-            if found != expected {
-                return lost("data");
-            }
+            compare_data(&volume, &inode, &path, progress)?;
         } else if entry.is_dir() {
-            let mut copied = volume.entries(&inode).map_err(SourceError::Write)?;
-            for name in names(&path).map_err(unreadable)? {
-                let Some(child) = copied.remove(&name) else {
-                    return Err(SourceError::NotPreserved { path: path.join(name), property: "directory entry" });
-                };
-                pending.push((path.join(name), child));
-            }
-            if number == ROOT_INODE {
-                copied.remove(OsStr::new("lost+found"));
-            }
-            if !copied.is_empty() {
-                return lost("list of entries");
-            }
+            pending.extend(compare_entries(&volume, &inode, &path, number == ROOT_INODE)?);
         }
     }
     Ok(())
+}
+
+/// Checks that `inode` has the data of the file at `path`.
+fn compare_data(volume: &Ext4<'_>, inode: &Inode, path: &Path, progress: &Progress) -> Result<(), SourceError> {
+    let file = open_file(path, OFlags::RDONLY).map_err(unreadable(path))?;
+    let expected = checksum(&mut FileDisk::whole(&file).map_err(unreadable(path))?, progress)?;
+
+    // The copy is read without `progress`, so that each file counts only once.
+    let found = checksum(&mut volume.contents(inode).map_err(SourceError::Write)?, &Progress::default())?;
+    if found != expected {
+        return Err(SourceError::NotPreserved { path: path.to_owned(), property: "data" });
+    }
+    Ok(())
+}
+
+/// Checks that `inode` has the same names as the directory at `path`. Returns the path and inode number of each entry.
+fn compare_entries(
+    volume: &Ext4<'_>,
+    inode: &Inode,
+    path: &Path,
+    is_root: bool,
+) -> Result<Vec<(PathBuf, u64)>, SourceError> {
+    let mut unmatched = volume.entries(inode).map_err(SourceError::Write)?;
+    let mut children = Vec::new();
+    for name in names(path).map_err(unreadable(path))? {
+        let Some(number) = unmatched.remove(&name) else {
+            return Err(SourceError::NotPreserved { path: path.join(name), property: "directory entry" });
+        };
+        children.push((path.join(name), number));
+    }
+
+    // `mke2fs` creates this directory even if the source has none.
+    if is_root {
+        unmatched.remove(OsStr::new("lost+found"));
+    }
+    if !unmatched.is_empty() {
+        return Err(SourceError::NotPreserved { path: path.to_owned(), property: "list of entries" });
+    }
+    Ok(children)
+}
+
+fn unreadable(path: &Path) -> impl Fn(io::Error) -> SourceError {
+    move |source| SourceError::ReadEntry { path: path.to_owned(), source }
 }
 
 fn differing_property(

@@ -6,7 +6,7 @@ use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{OFlags, SeekFrom, lgetxattr, llistxattr, llistxattr_query, seek};
 use rustix::io::Errno;
@@ -54,36 +54,18 @@ impl Survey {
             let hint = "import only the directory with the VM's data".to_owned();
             return Err(SourceError::Unsupported { what: "a directory that contains this host's volumes", hint });
         }
-        let mut survey = Self::default();
-        let mut hasher = blake3::Hasher::new();
-        let mut linked = HashSet::new();
-        let mut pending = vec![(root.to_owned(), None)];
-        while let Some((path, parent_device)) = pending.pop() {
+
+        let mut walk = Walk { pending: vec![(root.to_owned(), None)], ..Walk::default() };
+        while let Some((path, parent_device)) = walk.pending.pop() {
             workspace.progress.check()?;
-            let mut visit = || -> io::Result<()> {
-                let entry = fs::symlink_metadata(&path)?;
-                let stamp = (entry.ino(), entry.len(), entry.ctime(), entry.ctime_nsec());
-                hasher.update(path.as_os_str().as_bytes()).update(format!("\0{stamp:?}").as_bytes());
-                if entry.is_dir() {
-                    pending.extend(names(&path)?.into_iter().map(|name| (path.join(name), Some(entry.dev()))));
-                    if parent_device.is_some_and(|device| device != entry.dev()) {
-                        survey.remark(MOUNTS, &path);
-                    }
-                }
-                if entry.is_file() && entry.nlink() > 1 && !linked.insert((entry.dev(), entry.ino())) {
-                    survey.bytes += ENTRY_BYTES;
-                    return Ok(());
-                }
-                survey.add(&path, &entry)
-            };
-            match visit() {
-                // A running program removed the entry. The version of its directory shows that.
+            match walk.visit(&path, parent_device) {
+                Ok(()) => {}
+                // A running program has removed the entry. That changes its directory, so the version still shows it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && parent_device.is_some() => {}
-                visited => visited.map_err(|source| SourceError::ReadEntry { path, source })?,
+                Err(source) => return Err(SourceError::ReadEntry { path, source }),
             }
         }
-        survey.version = hasher.finalize().into();
-        Ok(survey)
+        Ok(Self { version: walk.version.finalize().into(), ..walk.survey })
     }
 
     pub fn warnings(&self) -> Vec<String> {
@@ -125,6 +107,42 @@ impl Survey {
         if paths.len() < MAX_LISTED {
             paths.push(word(path));
         }
+    }
+}
+
+/// A survey in progress.
+#[derive(Default)]
+struct Walk {
+    survey: Survey,
+    version: blake3::Hasher,
+    /// The device and inode of each visited file that has several links.
+    linked: HashSet<(u64, u64)>,
+    /// The entries left to visit, each with the device of its directory. The root has none.
+    pending: Vec<(PathBuf, Option<u64>)>,
+}
+
+impl Walk {
+    /// Adds an entry to the survey, and queues its children.
+    fn visit(&mut self, path: &Path, parent_device: Option<u64>) -> io::Result<()> {
+        let entry = fs::symlink_metadata(path)?;
+        let stamp = (entry.ino(), entry.len(), entry.ctime(), entry.ctime_nsec());
+        self.version.update(path.as_os_str().as_bytes()).update(format!("\0{stamp:?}").as_bytes());
+
+        if entry.is_dir() {
+            for name in names(path)? {
+                self.pending.push((path.join(name), Some(entry.dev())));
+            }
+            if parent_device.is_some_and(|device| device != entry.dev()) {
+                self.survey.remark(MOUNTS, path);
+            }
+        }
+
+        // A further link to a file needs no space for its data.
+        if entry.is_file() && entry.nlink() > 1 && !self.linked.insert((entry.dev(), entry.ino())) {
+            self.survey.bytes += ENTRY_BYTES;
+            return Ok(());
+        }
+        self.survey.add(path, &entry)
     }
 }
 

@@ -106,9 +106,13 @@ impl Store for AllSnapshots<'_> {
         if let Some(own) = self.as_own(snapshot) {
             return self.own.read(own, image, target, progress);
         }
+
         let damaged = |reason| OperationError::Damaged { name: snapshot.name.to_owned(), reason };
         let found = self.find(snapshot.name).expect("the snapshot is from the catalog");
-        found.damage.clone().map_or(Ok(()), |reason| Err(damaged(reason)))?;
+        if let Some(reason) = &found.damage {
+            return Err(damaged(reason.clone()));
+        }
+
         let request = proto::ReadSnapshotRequest {
             host: found.stored.host.to_string(),
             instance: self.job.source.to_string(),
@@ -118,11 +122,13 @@ impl Store for AllSnapshots<'_> {
         };
         let bytes = snapshot.metadata.images[image];
         let mut disk = RemoteImage { cluster: &self.job.cluster, request, bytes, chunk: None };
+
         let read = match target {
             Some(target) => copy::copy(&mut disk, target, progress),
             None => copy::checksum(&mut disk, progress),
         };
         let checksum = read.map_err(OperationError::copying(image))?;
+
         if snapshot.metadata.checksums.get(image).is_some_and(|expected| *expected != checksum) {
             return Err(damaged(format!("{} does not match its checksum", image.escape_debug())));
         }

@@ -49,10 +49,15 @@ impl Job {
         failure: Option<&Failure>,
     ) -> Result<(), JobError> {
         let name = self.instance.to_string();
-        let Some(kind) = target.operation.target.filter(|_| self.volumes.read_note(&name).is_some()) else {
-            self.warn(format!("the result is not recorded, because {} does not have the volumes", self.config.name()));
-            return Ok(());
+        let kind = match target.operation.target {
+            Some(kind) if self.volumes.read_note(&name).is_some() => kind,
+            _ => {
+                let host = self.config.name();
+                self.warn(format!("the result is not recorded, because {host} does not have the volumes"));
+                return Ok(());
+            }
         };
+
         let test = BootTest {
             backup: backup.name.to_owned(),
             sequence: backup.metadata.sequence,

@@ -97,6 +97,7 @@ impl BaseImage {
 }
 
 impl<'a> Writer<'a> {
+    /// Stores one image as a directory of pieces, and returns them. Pieces of only zeros are left out.
     fn write_image(
         &mut self,
         image: &'a str,
@@ -107,34 +108,41 @@ impl<'a> Writer<'a> {
         fs::DirBuilder::new().mode(0o700).create(&directory).map_err(OperationError::writing(&directory))?;
         let mut disk = capture.disk(image)?;
         let bytes = disk.bytes();
+
         let mut stored = Pieces::new();
         let mut next_data = 0;
         for at in (0..bytes.div_ceil(PIECE_BYTES)).map(|number| number * PIECE_BYTES) {
             let length = PIECE_BYTES.min(bytes - at);
             self.progress.advance(length)?;
-            let old = base.pieces.get(&at).copied();
+
+            // An unchanged piece is linked without being read. If the base lacks it, it still has only zeros.
             if base.changed.as_ref().is_some_and(|changed| !changed.contains(&at)) {
-                let Some(piece) = old else { continue };
+                let Some(&piece) = base.pieces.get(&at) else { continue };
                 if base.link(piece, length, &directory) {
                     self.summary.verified = false;
                     stored.insert(at, piece);
                     continue;
                 }
             }
+
+            // A piece that lies in a hole need not be read either.
             if next_data <= at {
                 next_data = disk.next_data(at);
             }
             if next_data >= at + length {
                 continue;
             }
+
             let mut data = vec![0; usize::try_from(length).expect("a piece fits in memory")];
             disk.read(at, &mut data).map_err(CopyError::Read).map_err(OperationError::copying(image))?;
             self.summary.read_bytes += length;
             if data.chunks(CHUNK_BYTES).all(is_zero) {
                 continue;
             }
+
+            // An equal piece of the base is shared only if it is intact, so that the new backup inherits no damage.
             let piece = Piece { at, hash: blake3::hash(&data) };
-            let is_linked = old == Some(piece)
+            let is_linked = base.pieces.get(&at) == Some(&piece)
                 && self.reader.check(&base.directory, piece).is_ok()
                 && base.link(piece, length, &directory);
             if !is_linked {

@@ -48,8 +48,13 @@ impl Client<'_> {
     /// # Errors
     /// The repository can be neither opened nor created.
     pub fn initialize(&self, progress: &Progress) -> Result<(), OperationError> {
-        let directory = self.settings.local_path().filter(|_| self.settings.initialize);
-        let _lock = directory.map(|path| lock_directory(&path).map_err(OperationError::writing(path))).transpose()?;
+        let _lock = match self.settings.local_path() {
+            Some(path) if self.settings.initialize => {
+                Some(lock_directory(&path).map_err(OperationError::writing(path))?)
+            }
+            _ => None,
+        };
+
         match self.run("cat", &["config", NO_LOCK], progress) {
             Err(OperationError::Restic(ResticError::Missing { .. })) if self.settings.initialize => {
                 self.run("init", &[], progress).map(drop)

@@ -127,20 +127,19 @@ fn load(client: &Client<'_>, ids: &[&str], listing: &mut Listing, progress: &Pro
 pub fn group(snapshots: Vec<Snapshot>) -> Vec<Group> {
     let mut groups = BTreeMap::new();
     for snapshot in snapshots {
-        let name = snapshot.tag("backup").filter(|name| is_timestamp(name));
-        let Some(name) = name else {
-            continue;
-        };
-        let Some(encoded) = snapshot.tag("metadata") else {
-            continue;
-        };
-        let [path] = &snapshot.paths[..] else {
-            continue;
-        };
+        let Some(name) = snapshot.tag("backup").filter(|name| is_timestamp(name)) else { continue };
+        let Some(encoded) = snapshot.tag("metadata") else { continue };
+        let [path] = &snapshot.paths[..] else { continue };
         let decoded = BASE64URL_NOPAD.decode(encoded.as_bytes()).unwrap_or_default();
         let Ok(metadata) = BackupMetadata::parse(&decoded) else { continue };
-        let new = || Group { name: name.to_owned(), metadata, images: BTreeMap::new(), ids: Vec::new() };
-        let group = groups.entry(encoded.to_owned()).or_insert_with(new);
+
+        // All snapshots of one backup have the same metadata.
+        let group = groups.entry(encoded.to_owned()).or_insert_with(|| Group {
+            name: name.to_owned(),
+            metadata,
+            images: BTreeMap::new(),
+            ids: Vec::new(),
+        });
         if !snapshot.is_empty() {
             group.images.insert(path.trim_start_matches('/').to_owned(), snapshot.id.clone());
         }

@@ -63,8 +63,12 @@ impl ResticSettings {
     /// Returns a name that two hosts have in common only if they have the same repository. There is none for a path, or for
     /// an address that is not in these settings.
     pub fn shared_name(&self) -> Option<String> {
-        let address = self.repository.as_ref().filter(|_| self.local_path().is_none())?;
-        // The name is not secret.
+        let address = self.repository.as_ref()?;
+        if self.local_path().is_some() {
+            return None;
+        }
+
+        // The name is not secret, so it must not be derived from a password.
         let without_password = match address.split_once("://") {
             Some((scheme, rest)) => format!("{scheme}://{}", rest.rsplit('@').next().unwrap_or(rest)),
             None => address.clone(),
