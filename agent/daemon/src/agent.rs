@@ -137,6 +137,17 @@ impl AgentError {
             _ => false,
         }
     }
+
+    /// Returns why the agent must not start with this host's data again, if the error shows that.
+    fn quarantine_reason(&self) -> Option<QuarantineReason> {
+        match self {
+            // A restart would supersede the other agent in turn.
+            Self::Node(NodeError::Superseded { .. }) => Some(QuarantineReason::Copied),
+            // After a restart this server would vote before a leader could detect its outdated WAL again.
+            Self::Node(NodeError::LostLog(_)) => Some(QuarantineReason::Outdated),
+            _ => None,
+        }
+    }
 }
 
 /// Runs the agent until a signal or an error stops it; the last log line gives the cause.
@@ -216,18 +227,19 @@ where
         Ok(control) => control,
         Err(error) => return log_fatal(&AgentError::Signals(error)),
     };
-    let traced = config
-        .traces
-        .as_ref()
-        .map_or(Ok(()), |to| traces::start(to.endpoint.as_str(), "blixard-agent", config.name().as_str()));
+
     let warn = |error| tracing::warn!(error = blixard_sys::error_chain(&error), "cannot export traces");
-    traced.unwrap_or_else(warn);
+    if let Some(collector) = &config.traces {
+        traces::start(collector.endpoint.as_str(), "blixard-agent", config.name().as_str()).unwrap_or_else(warn);
+    }
+
     let started = Instant::now();
     let served = serve(config.clone(), options, connect, &mut control).await;
     if started.elapsed() >= agent_failure::RECOVERY_TIME {
         agent_failure::forget(&config);
     }
     traces::flush().await.unwrap_or_else(warn);
+
     let Err(error) = served else { return ExitCode::SUCCESS };
     let status = log_fatal(&error);
     if error.is_disk_error() {
@@ -309,33 +321,22 @@ where
     C: Future<Output = Result<U, UnitsError>>,
 {
     let secrets = secrets(&config).map_err(AgentError::Secret)?;
-    let raft_dir = config.raft_dir();
-    make_dir(&config.node.data_dir, 0o755)?;
-    make_dir(&config.node.run_dir, 0o755)?;
-    // A sandboxed backup can write there only if the directory exists when it starts.
-    make_dir(&RunDir::new(&config.node.run_dir).volume_jobs(), 0o700)?;
-    make_dir(&raft_dir, 0o700)?;
-    // Sync the parent so that a new directory entry survives a power failure. No lease is renewed until the data is
-    // open, so both run in parallel.
-    let (synced, data) = std::thread::scope(|scope| {
-        let synced = scope.spawn(|| durable::sync_directory(&config.node.data_dir));
-        let data = Data::open(raft_dir.clone());
-        (synced.join().expect("a sync does not panic"), data)
-    });
-    synced.map_err(|source| AgentError::MakeDir { path: config.node.data_dir.clone(), source })?;
-    let data = data?;
+    let data = open_data(&config)?;
     machine::check(&data.dir, options.machine.as_ref()).map_err(AgentError::Machine)?;
+
     let (stage, stages) = watch::channel(Stage::Starting);
     let socket = api::listen(&config.node.run_dir.join("api.sock")).map_err(AgentError::Api)?;
     let (stop_api, api_stopped) = tokio::sync::oneshot::channel::<()>();
     let service = api::Service::new(stages, secrets.clone());
     let notifier = Arc::new(Notifier::new(&config));
     service.set_notifier(Arc::clone(&notifier));
+
     let routes = web::routes(service.clone(), config.name().clone());
     let mut ports = ports::open(&config, &service, &routes);
     let api = tokio::spawn(api::serve(socket, routes.into(), async {
         let _ = api_stopped.await;
     }));
+
     let lease_thread = RuntimeThread::start("lease");
     let watchdog = watchdog::start(lease_thread.runtime());
     let mut host = HostContext {
@@ -352,25 +353,42 @@ where
         lease_thread,
     };
     let mut result = host.run(data, control).await;
+
     if let Err(AgentError::Node(NodeError::Removed { own, .. })) = &result {
         host.stop_all_units(*own, control).await;
     }
-    let forbidden = match &result {
-        // A restart would supersede the other agent in turn.
-        Err(AgentError::Node(NodeError::Superseded { .. })) => Some(QuarantineReason::Copied),
-        // After a restart this server would vote before a leader could detect its outdated WAL again.
-        Err(AgentError::Node(NodeError::LostLog(_))) => Some(QuarantineReason::Outdated),
-        _ => None,
-    };
-    if let Some(why) = forbidden {
-        result = machine::quarantine(&raft_dir, why).map_err(AgentError::Machine).and(result);
+    if let Err(error) = &result
+        && let Some(reason) = error.quarantine_reason()
+    {
+        result = machine::quarantine(&host.config.raft_dir(), reason).map_err(AgentError::Machine).and(result);
     }
+
     let _ = stop_api.send(());
     drop(host);
     // Abort open client streams instead of waiting for them.
     api.abort();
     ports.shutdown().await;
     result
+}
+
+/// Creates this host's directories, and opens its data.
+fn open_data(config: &Config) -> Result<Data, AgentError> {
+    let raft_dir = config.raft_dir();
+    make_dir(&config.node.data_dir, 0o755)?;
+    make_dir(&config.node.run_dir, 0o755)?;
+    // A sandboxed backup can write there only if the directory exists when it starts.
+    make_dir(&RunDir::new(&config.node.run_dir).volume_jobs(), 0o700)?;
+    make_dir(&raft_dir, 0o700)?;
+
+    // Sync the parent so that a new directory entry survives a power failure. No lease is renewed until the data is
+    // open, so both run in parallel.
+    std::thread::scope(|scope| {
+        let syncing = scope.spawn(|| durable::sync_directory(&config.node.data_dir));
+        let data = Data::open(raft_dir);
+        let synced = syncing.join().expect("a sync does not panic");
+        synced.map_err(|source| AgentError::MakeDir { path: config.node.data_dir.clone(), source })?;
+        data
+    })
 }
 
 async fn stop(handle: &Handle, ended: &mut server::LoopExitReceiver) -> Result<LoopExit, AgentError> {

@@ -285,9 +285,11 @@ impl Enrollment {
         let epoch = ClusterEpoch::FIRST;
         let node = NodeId(1);
         let raft = BOOTSTRAP_RAFT_ID;
+
         let request = key.request().map_err(EnrollmentError::Identity)?;
         let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(EnrollmentError::Bootstrap)?;
         let identity = key.identify(cluster, epoch, node, issued);
+
         let first = NewNode {
             name: own.name.clone(),
             address: own.address.clone(),
@@ -297,6 +299,7 @@ impl Enrollment {
         };
         let raft = Some(raft);
         let member = Member { name: own.name.clone(), address: own.address.clone(), raft };
+
         tracing::info!(%cluster, "bootstrapping the cluster");
         Ok(Self {
             identity: identity.map_err(EnrollmentError::Identity)?,

@@ -77,6 +77,7 @@ pub async fn serve_connection(
             })
         }
     });
+
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).max_buf_size(MAX_HEAD_BYTES.into());
     builder
@@ -87,6 +88,7 @@ pub async fn serve_connection(
         .initial_connection_window_size(WINDOW_BYTES)
         .keep_alive_interval(PING_INTERVAL);
     let mut served = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
+
     // Connection errors are ignored: they concern only the client.
     if timeout(UNAUTHENTICATED_LIFETIME, &mut served).await.is_ok() {
         return;
@@ -94,6 +96,7 @@ pub async fn serve_connection(
     if is_authenticated.load(Ordering::Relaxed) && timeout(AUTHENTICATED_LIFETIME, &mut served).await.is_ok() {
         return;
     }
+
     served.as_mut().graceful_shutdown();
     if timeout(DRAIN_TIMEOUT, &mut served).await.is_err() && is_authenticated.load(Ordering::Relaxed) {
         drop(served.await);

@@ -59,19 +59,22 @@ pub fn health(api: Service) -> Router {
 }
 
 async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
-    let _turn = scraped.permit.acquire().await;
+    let _permit = scraped.permit.acquire().await;
+
     let own = scraped.api.member_status().ok();
     let name = scraped.host.as_str();
-    let client = || scraped.api.client();
     let leads = own.as_ref().is_some_and(|own| own.is_leader);
     let (usage, cluster) = tokio::join!(
         with_timeout(async {
-            Ok(client().measure_host(proto::MeasureHostRequest { host: name.to_owned() }).await?.into_inner())
+            let request = proto::MeasureHostRequest { host: name.to_owned() };
+            Ok(scraped.api.client().measure_host(request).await?.into_inner())
         }),
-        with_timeout(async { if leads { cluster_metrics(client()).await.map(Some) } else { Ok(None) } }),
+        with_timeout(async { if leads { cluster_metrics(scraped.api.client()).await.map(Some) } else { Ok(None) } }),
     );
+    let is_complete = usage.is_some() && cluster.is_some();
+
     let mut output = Scrape::default();
-    host::agent(&mut output, name, own.as_ref(), usage.is_some() && cluster.is_some());
+    host::agent(&mut output, name, own.as_ref(), is_complete);
     host::copies(&mut output, name, &scraped.api.relay_statuses(&scraped.host));
     host::suspension(&mut output, name, scraped.api.suspension().borrow().as_ref());
     host::network(&mut output, name, &exchange::NetworkStatus::read(&scraped.run_dir));

@@ -81,47 +81,19 @@ pub fn spawn(
     mut registered: watch::Receiver<bool>,
     tasks: &mut JoinSet<()>,
 ) -> Outputs {
-    let directory = exchange::directory(&run_dir).ok().flatten().unwrap_or_default();
-    let faults = directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect();
-    let status = NetworkStatus::read(&run_dir);
-    let network = Network {
-        facts: watch::Sender::new(Facts {
-            endpoint: status.endpoint,
-            faults,
-            services: service_report(&status, &directory, boot_time::now()),
-            firewalls: firewall_report(&status, None),
-            ..Facts::default()
-        }),
-        written_at: watch::Sender::default(),
-        firewall_write_error: watch::Sender::default(),
-        directory: watch::Sender::new(directory),
-        names: watch::Sender::default(),
-        resolved: watch::Sender::default(),
-        problems: watch::Sender::default(),
-        run_dir,
-    };
+    let network = Network::load(run_dir);
     let outputs = Outputs {
         facts: network.facts.subscribe(),
         problems: network.problems.subscribe(),
         directory: network.directory.subscribe(),
     };
+
     tasks.spawn(async move {
-        let publish = async {
-            if registered.wait_for(|is_registered| *is_registered).await.is_ok() {
-                // An older state could order a floating address whose release this host has reported.
-                while handle.barrier().await.is_err() {
-                    sleep(STATUS_INTERVAL).await;
-                }
-                network.publish(&handle).await;
-            }
-        };
-        let report = |faults| network.update_facts(|facts| facts.faults = faults);
-        let has_leader = || handle.read(|_, raft_status| raft_status.leader.is_some()).unwrap_or(false);
         tokio::join!(
-            publish,
+            network.publish_once_registered(&handle, &mut registered),
             network.resolve(),
             network.watch_status(&host),
-            probes::run(network.directory.subscribe(), has_leader, report)
+            network.probe(&handle)
         );
     });
     outputs
@@ -188,39 +160,81 @@ fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 }
 
 impl Network {
+    /// Continues from the directory and the status in the run directory, which outlast a restart of the agent.
+    fn load(run_dir: RunDir) -> Self {
+        let directory = exchange::directory(&run_dir).ok().flatten().unwrap_or_default();
+        let status = NetworkStatus::read(&run_dir);
+        let facts = Facts {
+            endpoint: status.endpoint,
+            faults: directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect(),
+            services: service_report(&status, &directory, boot_time::now()),
+            firewalls: firewall_report(&status, None),
+            ..Facts::default()
+        };
+
+        Self {
+            run_dir,
+            directory: watch::Sender::new(directory),
+            written_at: watch::Sender::default(),
+            firewall_write_error: watch::Sender::default(),
+            names: watch::Sender::default(),
+            resolved: watch::Sender::default(),
+            facts: watch::Sender::new(facts),
+            problems: watch::Sender::default(),
+        }
+    }
+
     fn update_facts(&self, change: impl FnOnce(&mut Facts)) {
         let mut facts = self.facts.borrow().clone();
         change(&mut facts);
         replace(&self.facts, facts);
     }
 
+    /// Probes the tunnel, and records its faults in the facts.
+    async fn probe(&self, handle: &Handle) {
+        let has_leader = || handle.read(|_, raft_status| raft_status.leader.is_some()).unwrap_or(false);
+        let report = |faults| self.update_facts(|facts| facts.faults = faults);
+        probes::run(self.directory.subscribe(), has_leader, report).await;
+    }
+
+    /// Waits until this host is registered and its state is current, and then publishes the directory.
+    async fn publish_once_registered(&self, handle: &Handle, registered: &mut watch::Receiver<bool>) {
+        if registered.wait_for(|is_registered| *is_registered).await.is_err() {
+            return;
+        }
+        // An older state could order a floating address whose release this host has reported.
+        while handle.barrier().await.is_err() {
+            sleep(STATUS_INTERVAL).await;
+        }
+        self.publish(handle).await;
+    }
+
+    /// Writes the directory whenever it has changed or its file is gone, until the node stops.
     async fn publish(&self, handle: &Handle) {
         let node = handle.node();
         let mut changes = handle.changes();
         let mut resolved = self.resolved.subscribe();
         let mut checks = tokio::time::interval(exchange::POLL_INTERVAL);
         let mut is_written = false;
-        // A worker's state is empty until its first assignment.
+
+        // A worker's state is empty until its first assignment, so nothing is written before it has a cluster.
         while let Ok(current) =
             handle.read(|state, _| state.cluster().map(|_| (state.network_directory(node), state.guests_on(node))))
         {
-            let directory = current.map(|(mut directory, placed)| {
+            if let Some((mut directory, placed)) = current {
                 keep_firewalls(&self.run_dir, &mut directory, &self.directory.borrow(), &placed);
-                self.with_ip_addresses(directory)
-            });
-            if let Some(directory) = directory.filter(|new| !is_written || *new != *self.directory.borrow()) {
-                self.written_at.send_replace(boot_time::now());
-                let result = run_dir::write(&self.run_dir.network_directory(), &directory);
-                let error = result.err().map(|error| blixard_sys::error_chain(&error));
-                self.firewall_write_error.send_replace(error.clone().filter(|_| directory.firewalls.is_used));
-                is_written = error.is_none();
-                if let Some(error) = error {
+                let directory = self.with_ip_addresses(directory);
+
+                let is_current = is_written && directory == *self.directory.borrow();
+                if !is_current && let Err(error) = self.write_directory(directory) {
                     tracing::warn!(error, "cannot pass the networks to the network service");
+                    is_written = false;
                     sleep(exchange::POLL_INTERVAL).await;
                     continue;
                 }
-                self.directory.send_replace(directory);
+                is_written = true;
             }
+
             sleep(PUBLISH_INTERVAL).await;
             tokio::select! {
                 result = changes.changed() => if result.is_err() { return },
@@ -228,6 +242,20 @@ impl Network {
                 _ = checks.tick() => is_written &= matches!(exchange::directory(&self.run_dir), Ok(Some(_))),
             }
         }
+    }
+
+    /// Passes `directory` to the network service, and records the outcome for the other tasks.
+    fn write_directory(&self, directory: Directory) -> Result<(), String> {
+        self.written_at.send_replace(boot_time::now());
+        let written = run_dir::write(&self.run_dir.network_directory(), &directory);
+        let written = written.map_err(|error| blixard_sys::error_chain(&error));
+
+        let firewall_error = if directory.firewalls.is_used { written.clone().err() } else { None };
+        self.firewall_write_error.send_replace(firewall_error);
+
+        written?;
+        self.directory.send_replace(directory);
+        Ok(())
     }
 
     /// Replaces the host names that are resolved. The tunnel keeps the last endpoint of any other peer.
@@ -259,10 +287,18 @@ impl Network {
     fn firewall_error(&self, status: &NetworkStatus, lateness: &mut Lateness) -> Option<String> {
         let now = boot_time::now();
         let is_late = lateness.is_late(status.updated_at, *self.written_at.borrow(), now);
-        let error =
-            status.firewall_error(now).or(is_late.then_some("blixard-taps.service has not applied the last change"));
-        let is_used = self.directory.borrow().firewalls.is_used;
-        self.firewall_write_error.borrow().clone().or(error.filter(|_| is_used).map(str::to_owned))
+
+        if let Some(error) = self.firewall_write_error.borrow().clone() {
+            return Some(error);
+        }
+        if !self.directory.borrow().firewalls.is_used {
+            return None;
+        }
+        match status.firewall_error(now) {
+            Some(error) => Some(error.to_owned()),
+            None if is_late => Some("blixard-taps.service has not applied the last change".to_owned()),
+            None => None,
+        }
     }
 
     async fn watch_status(&self, host: &NodeName) {

@@ -129,10 +129,12 @@ impl Notifier {
         if self.list().is_empty() || handle.wait_for_cluster().await.is_err() {
             return;
         }
+
         let Ok(cluster) = handle.read(|state, _| state.cluster().map(|cluster| cluster.id.to_string())) else { return };
         let cluster = cluster.unwrap_or_default();
         self.cluster.bind_to(&cluster).await;
         self.local.bind_to(&cluster).await;
+
         let mut dispatcher = Dispatcher::default();
         let mut local = LocalWatch::new(&self.settings);
         let mut leadership: Option<Leadership> = None;
@@ -142,15 +144,18 @@ impl Notifier {
             if leadership.is_none() && handle.is_leader() {
                 leadership = Some(Leadership::new(term, cluster.clone(), &self.settings));
             }
+
             local.check(&self, &handle, &api, &cluster).await;
             let mut is_sender = false;
             if let Some(leadership) = &mut leadership {
                 is_sender = leadership.check(&self, &handle, &api).await;
             }
+
             dispatcher.start_due(&self, is_sender, Instant::now()).await;
             let mut problems = dispatcher.problems(&self).await;
             problems.extend(local.problem());
             self.problems.send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
+
             if let Some(refusal) = dispatcher.wait(&self, CHECK_INTERVAL).await {
                 tokio::spawn(audit::record(handle.clone(), refusal));
             }

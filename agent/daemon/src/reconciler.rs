@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError, now};
-use blixard_core::reconcile;
+use blixard_core::reconcile::{self, KnownAttempts, UnitAction};
 use blixard_core::state::State;
 use blixard_host::health::HealthChecks;
 use blixard_host::systemd::Units;
-use blixard_model::command::{Command, InstancePhase, TraceParent, VmReport};
+use blixard_model::command::{Command, InstancePhase, TaskReport, TraceParent, VmReport};
 use blixard_model::network::Directory;
 use blixard_model::refusal::RefusalReason;
 use blixard_model::types::{Hash, InstanceId, NodeId};
@@ -154,33 +154,37 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, parts: Parts) {
 /// Stops all units on a host that was removed from the cluster.
 pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
     let mut attempts = Attempts::default();
-    let mut update = units.changes();
+    let mut unit_changes = units.changes();
+
     loop {
-        update.mark_unchanged();
-        let mut wait = RETRY_DELAY;
-        match units.observe().await {
+        unit_changes.mark_unchanged();
+        let delay = match units.observe().await {
             Ok(observed) => {
                 let stops = reconcile::reconcile(own, &State::default(), &observed, &attempts.known());
                 if stops.is_empty() {
                     return cleanup::purge_all(units.as_ref()).await;
                 }
+
                 let mut changing = JoinSet::new();
                 let chosen = attempts.choose(stops, &observed, |_| true);
                 spawn_attempts(chosen, |_| None, &ForcedStops::default(), units, &mut changing);
-                changing.join_all().await.into_iter().for_each(|tried| attempts.record(tried));
-                wait = attempts
-                    .next_retry()
-                    .map_or(Duration::ZERO, |retry| retry.saturating_duration_since(Instant::now()));
+                for finished in changing.join_all().await {
+                    attempts.record(finished);
+                }
+
+                attempts.next_retry().map_or(Duration::ZERO, |retry| retry.saturating_duration_since(Instant::now()))
             }
             Err(error) => {
                 tracing::warn!(
                     error = blixard_sys::error_chain(&error),
                     "cannot list this host's VMs and tasks to stop them; retrying"
                 );
+                RETRY_DELAY
             }
-        }
+        };
+
         // Also wake up if a unit exits on its own.
-        let _ = tokio::time::timeout(wait, update.changed()).await;
+        let _ = tokio::time::timeout(delay, unit_changes.changed()).await;
     }
 }
 
@@ -216,6 +220,23 @@ fn crash_loop_resync(crash_loop: &CrashLoop) -> Option<Duration> {
     }
 }
 
+/// What one pass has to do.
+struct Plan {
+    actions: Vec<UnitAction>,
+    reports: Reports,
+    reboot: RebootOrder,
+}
+
+/// What the cluster does not know yet about this host.
+struct Reports {
+    /// See [`reconcile::should_report_return`].
+    has_returned: bool,
+    vms: Vec<VmReport>,
+    tasks: Vec<TaskReport>,
+    /// The report about an incoming migration, or else about the volumes.
+    other: Option<Command>,
+}
+
 struct Reconciler<U> {
     handle: Handle,
     units: Arc<U>,
@@ -246,52 +267,37 @@ struct Reconciler<U> {
 }
 
 impl<U: Units> Reconciler<U> {
+    /// Runs a pass after each event or deadline, until the node stops.
     async fn run(&mut self) {
         let mut changing = JoinSet::new();
         let mut reporting: JoinSet<()> = JoinSet::new();
         let mut is_first = true;
         let mut had_event = true;
         let mut is_scan_due = true;
+
         loop {
             self.pulse.beat();
             self.changes.mark_unchanged();
             self.unit_changes.mark_unchanged();
             let armed = self.lease.borrow_and_update().epoch;
             let began = Instant::now();
+
             let has_scanned = self.volumes.scan_if_due().await;
-            let again = match self.units.observe().await.map(|observed| Observed { armed, ..observed }) {
+            let resync_delay = match self.units.observe().await {
                 Ok(mut observed) => {
-                    self.health_changes.mark_unchanged();
-                    let node = self.handle.node();
-                    let checks = |state: &State| {
-                        (
-                            reconcile::readiness_checks(node, state, &observed),
-                            reconcile::liveness_checks(node, state, &observed),
-                        )
-                    };
-                    let Ok((checks, mut liveness)) = self.handle.read(|state, _| checks(state)) else {
+                    observed.armed = armed;
+                    if self.enforce_health(&mut observed).is_err() {
                         // The agent is shutting down.
                         return;
-                    };
-                    self.relay.remove_stalled(&mut liveness);
-                    self.checks.set_targets(checks);
-                    self.checks.liveness.set_targets(liveness);
-                    // A failed live switch takes precedence over the check.
-                    observed.unready = self.checks.unready().into_iter().chain(observed.unready).collect();
-                    self.liveness.enforce(self.checks.liveness.verdicts(), &mut observed, &self.units);
-                    let starting = self.handle.read(|state, _| reconcile::starting(node, state, &observed));
-                    self.starts.enforce(starting.unwrap_or_default(), &mut observed, &self.units);
+                    }
                     self.step(&observed, has_scanned, &mut changing, &mut reporting);
-                    if std::mem::take(&mut is_first) {
+
+                    if is_first {
+                        is_first = false;
                         let running = observed.vms.values().filter(|vm| vm.phase == UnitPhase::Running).count();
                         tracing::info!(running, "listed this host's units");
                     }
-                    let tasks = observed.tasks.values().map(|task| task.phase);
-                    let mut phases = observed.vms.values().map(|vm| vm.phase).chain(tasks);
-                    let is_changing = |phase| matches!(phase, UnitPhase::Stopping | UnitPhase::Starting);
-                    let again = if phases.any(is_changing) { TRANSITION_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
-                    let again = self.starts.next_deadline(Instant::now()).map_or(again, |left| again.min(left));
-                    observed.crash_loops.values().filter_map(crash_loop_resync).fold(again, Ord::min)
+                    self.resync_delay(&observed)
                 }
                 Err(error) => {
                     tracing::warn!(
@@ -301,14 +307,8 @@ impl<U: Units> Reconciler<U> {
                     RETRY_DELAY
                 }
             };
-            let resync = Instant::now() + again;
-            let deadlines = [
-                self.attempts.next_retry(),
-                self.order.next_deadline(began),
-                self.stops.next_deadline(began),
-                self.reboot.next_deadline(began),
-            ];
-            let wake = deadlines.into_iter().flatten().fold(resync, Ord::min);
+            let mut wake_at = self.next_deadline(began, Instant::now() + resync_delay);
+
             // Rescan after any event, because a VM that has just started creates its volumes.
             let is_requested = self.volumes.next_scan() <= Instant::now();
             is_scan_due = (is_scan_due && !has_scanned) || is_requested || had_event;
@@ -316,7 +316,10 @@ impl<U: Units> Reconciler<U> {
                 self.volumes.request_soon();
                 is_scan_due = true;
             }
-            let wake = if is_scan_due { wake.min(self.volumes.next_scan()) } else { wake };
+            if is_scan_due {
+                wake_at = wake_at.min(self.volumes.next_scan());
+            }
+
             had_event = true;
             tokio::select! {
                 () = self.pulse.keep_beating() => {}
@@ -329,9 +332,58 @@ impl<U: Units> Reconciler<U> {
                 Ok(()) = self.health_changes.changed() => {}
                 true = self.firewalls.changed() => {}
                 () = self.volumes.outdated() => self.volumes.request(),
-                () = tokio::time::sleep_until(wake.into()) => had_event = false,
+                () = tokio::time::sleep_until(wake_at.into()) => had_event = false,
             }
         }
+    }
+
+    /// Updates the health checks, enforces their results and the start timeouts, and adds the outcome to `observed`.
+    fn enforce_health(&mut self, observed: &mut Observed) -> Result<(), ProposeError> {
+        self.health_changes.mark_unchanged();
+        let node = self.handle.node();
+
+        let (readiness, mut liveness) = self.handle.read(|state, _| {
+            (reconcile::readiness_checks(node, state, observed), reconcile::liveness_checks(node, state, observed))
+        })?;
+        self.relay.remove_stalled(&mut liveness);
+        self.checks.set_targets(readiness);
+        self.checks.liveness.set_targets(liveness);
+
+        // A failed live switch takes precedence over the check.
+        let failed_switches = std::mem::take(&mut observed.unready);
+        observed.unready = self.checks.unready().into_iter().chain(failed_switches).collect();
+        self.liveness.enforce(self.checks.liveness.verdicts(), observed, &self.units);
+
+        let starting = self.handle.read(|state, _| reconcile::starting(node, state, observed));
+        self.starts.enforce(starting.unwrap_or_default(), observed, &self.units);
+        Ok(())
+    }
+
+    /// Returns the delay after which the units must be observed again, even without a notification.
+    fn resync_delay(&self, observed: &Observed) -> Duration {
+        let vm_phases = observed.vms.values().map(|vm| vm.phase);
+        let task_phases = observed.tasks.values().map(|task| task.phase);
+        let is_changing =
+            vm_phases.chain(task_phases).any(|phase| matches!(phase, UnitPhase::Stopping | UnitPhase::Starting));
+
+        let mut delay = if is_changing { TRANSITION_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
+        if let Some(until_start_timeout) = self.starts.next_deadline(Instant::now()) {
+            delay = delay.min(until_start_timeout);
+        }
+        observed.crash_loops.values().filter_map(crash_loop_resync).fold(delay, Ord::min)
+    }
+
+    /// Returns when the next retry or delayed action is due, or `resync_at` if that is earlier.
+    ///
+    /// `began` is the start of the current pass.
+    fn next_deadline(&self, began: Instant, resync_at: Instant) -> Instant {
+        let deadlines = [
+            self.attempts.next_retry(),
+            self.order.next_deadline(began),
+            self.stops.next_deadline(began),
+            self.reboot.next_deadline(began),
+        ];
+        deadlines.into_iter().flatten().fold(resync_at, Ord::min)
     }
 
     fn request_reboot(&self) {
@@ -396,6 +448,7 @@ impl<U: Units> Reconciler<U> {
         }
     }
 
+    /// Starts the unit changes that are due, and reports the status of the units.
     fn step(
         &mut self,
         observed: &Observed,
@@ -403,29 +456,63 @@ impl<U: Units> Reconciler<U> {
         changing: &mut JoinSet<Finished>,
         reporting: &mut JoinSet<()>,
     ) {
-        let node = self.handle.node();
         let known = self.attempts.known();
-        let volumes = self.volumes.directories();
-        let read = self.handle.read(|state, raft_status| {
-            self.forced_stops.remove_completed(node, state);
-            let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
-            actions.append(&mut reconcile::reconcile(node, state, observed, &known));
-            let returns = volumes.is_some_and(|found| reconcile::should_report_return(node, state, &actions, found));
-            self.stops.hold_back(&mut actions, observed, &state.stop_delays(node), Instant::now());
-            self.firewalls.hold_back(&mut actions, state, node);
-            let other = reconcile::report_reception(node, state, observed, &known)
-                .or_else(|| reconcile::report_volumes(node, state, volumes?));
-            let reboots = RebootOrder::of(node, state, &raft_status.lagging, observed);
-            (actions, reconcile::report(node, state, observed, &known), returns, other, reboots)
-        });
         // The read fails if the agent is shutting down.
-        let Ok((mut actions, (mut vms, tasks), returns, other, reboots)) = read else { return };
-        if self.reboot.is_due(reboots, Instant::now()) {
+        let Ok(Plan { mut actions, mut reports, reboot }) = self.plan(observed, &known) else { return };
+
+        if self.reboot.is_due(reboot, Instant::now()) {
             self.request_reboot();
         }
         if actions.iter().any(|action| matches!(action.change, UnitChange::SetAside(..))) {
             self.volumes.request();
         }
+
+        self.hold_back_starts(&mut actions, observed, &known);
+        let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
+        self.resume_restart_counts(&chosen, observed);
+
+        saved_files::pass_on(&self.handle, self.units.as_ref(), observed);
+        self.clean_up(observed);
+        // This must precede `saved_files::stage`, which records the confirmed saves for the cleanup.
+        let unsaved = self.withhold_unsaved_stops(&mut reports.vms);
+        saved_files::stage(&self.handle, self.units.as_ref());
+
+        let trace_of = |id: &InstanceId| self.handle.read(|state, _| state.trace_of(id, now())).ok().flatten();
+        spawn_attempts(chosen, trace_of, &self.forced_stops, &self.units, changing);
+
+        // Only one report is in flight at a time. Its completion starts another pass.
+        if reporting.is_empty() {
+            let update = self.choose_report(reports, has_scanned);
+            if update.is_some() || !unsaved.is_empty() {
+                reporting.spawn(report(self.handle.clone(), Arc::clone(&self.units), update, unsaved));
+            }
+        }
+    }
+
+    /// Compares the units with one snapshot of the state, and returns what to change and to report.
+    fn plan(&mut self, observed: &Observed, known: &KnownAttempts) -> Result<Plan, ProposeError> {
+        let node = self.handle.node();
+        let volumes = self.volumes.directories();
+        self.handle.read(|state, raft_status| {
+            self.forced_stops.remove_completed(node, state);
+
+            let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
+            actions.append(&mut reconcile::reconcile(node, state, observed, known));
+            let has_returned =
+                volumes.is_some_and(|found| reconcile::should_report_return(node, state, &actions, found));
+            self.stops.hold_back(&mut actions, observed, &state.stop_delays(node), Instant::now());
+            self.firewalls.hold_back(&mut actions, state, node);
+
+            let other = reconcile::report_reception(node, state, observed, known)
+                .or_else(|| reconcile::report_volumes(node, state, volumes?));
+            let reboot = RebootOrder::of(node, state, &raft_status.lagging, observed);
+            let (vms, tasks) = reconcile::report(node, state, observed, known);
+            Plan { actions, reports: Reports { has_returned, vms, tasks, other }, reboot }
+        })
+    }
+
+    /// Passes the launcher what it needs for a start, and removes the starts that have to wait from `actions`.
+    fn hold_back_starts(&mut self, actions: &mut Vec<UnitAction>, observed: &Observed, known: &KnownAttempts) {
         if self.relay.write_orders().is_err() {
             // Without current orders, the launcher cannot know that a copy is in sync. The link logs the error.
             actions.retain(|action| !matches!(action.change, UnitChange::StartVm(_, _, Some(_))));
@@ -433,39 +520,38 @@ impl<U: Units> Reconciler<U> {
         if !self.publish_storage_ids() {
             actions.retain(|action| !matches!(action.change, UnitChange::StartVm(..)));
         }
+
         let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
-        self.order.hold_back(&mut actions, observed, &known, priority_of, Instant::now());
-        let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
-        self.resume_restart_counts(&chosen, observed);
-        saved_files::pass_on(&self.handle, self.units.as_ref(), observed);
-        self.clean_up(observed);
-        // This must precede `saved_files::stage`, which records the confirmed saves for the cleanup.
-        let is_unsaved = |report: &mut VmReport| {
+        self.order.hold_back(actions, observed, known, priority_of, Instant::now());
+    }
+
+    /// Removes the reports of the stopped instances whose files are not saved yet, and returns these instances.
+    fn withhold_unsaved_stops(&self, vms: &mut Vec<VmReport>) -> Vec<InstanceId> {
+        let unsaved = vms.extract_if(.., |report| {
             report.phase == InstancePhase::Stopped
                 && saved_files::is_pending(&self.handle, &*self.units, &report.instance)
-        };
-        let unsaved: Vec<_> = vms.extract_if(.., is_unsaved).map(|report| report.instance).collect();
-        saved_files::stage(&self.handle, self.units.as_ref());
-        let trace_of = |id: &InstanceId| self.handle.read(|state, _| state.trace_of(id, now())).ok().flatten();
-        spawn_attempts(chosen, trace_of, &self.forced_stops, &self.units, changing);
-        if !reporting.is_empty() {
-            return;
+        });
+        unsaved.map(|report| report.instance).collect()
+    }
+
+    /// Returns the most urgent of the `reports`. A later pass sends the others.
+    fn choose_report(&mut self, reports: Reports, has_scanned: bool) -> Option<Command> {
+        let Reports { has_returned, vms, tasks, other } = reports;
+        let node = self.handle.node();
+
+        if has_returned {
+            return Some(Command::ReturnNode { node });
         }
-        let update = if returns {
-            Some(Command::ReturnNode { node })
-        } else if !(vms.is_empty() && tasks.is_empty()) {
+        if !vms.is_empty() || !tasks.is_empty() {
             self.attempts.report(&tasks);
-            Some(Command::Report { node, vms, tasks })
-        } else if matches!(other, Some(Command::ReportVolumes { .. })) && !has_scanned {
-            // An earlier scan may lack volumes that the cluster has marked since, and the report would remove the mark.
-            self.volumes.request();
-            None
-        } else {
-            other
-        };
-        if update.is_some() || !unsaved.is_empty() {
-            reporting.spawn(report(self.handle.clone(), Arc::clone(&self.units), update, unsaved));
+            return Some(Command::Report { node, vms, tasks });
         }
+        // An earlier scan may lack volumes that the cluster has marked since, and the report would remove the mark.
+        if matches!(other, Some(Command::ReportVolumes { .. })) && !has_scanned {
+            self.volumes.request();
+            return None;
+        }
+        other
     }
 }
 

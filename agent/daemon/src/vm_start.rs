@@ -15,6 +15,7 @@ use crate::power_off::Transport;
 /// An instance stays down.
 pub async fn start_vm(client: &ApiClient<impl Transport>, vm: &str) -> Result<(), Status> {
     let mut client = client.clone();
+
     // The status is read first, so that a guest that exits right after this start does not run twice.
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let status = client.status(request).await?.into_inner();
@@ -22,11 +23,13 @@ pub async fn start_vm(client: &ApiClient<impl Transport>, vm: &str) -> Result<()
     let mut result = check_reachable(&status.instances, vm);
     let mut exited = status.instances;
     exited.retain(|instance| instance.vm == vm && has_exited(instance));
+
     client.set_vm_running(proto::SetVmRunningRequest { name: vm.to_owned(), running: true }).await?;
     if !has_quorum && !exited.is_empty() {
         // The status is stale, so these instances may be running again.
         return Err(Status::unavailable(format!("cannot start {vm}: the cluster had no quorum\nhint: try again")));
     }
+
     for instance in exited {
         let request = proto::RestartInstanceRequest {
             instance: instance.name,

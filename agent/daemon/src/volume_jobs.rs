@@ -142,8 +142,10 @@ impl ObservedJob {
     /// Returns the instance and the configured target of a backup that is queued or running.
     pub fn unfinished_backup(&self) -> Option<(InstanceId, TargetKind)> {
         let job = &self.record.job;
-        let spec =
-            job.spec.as_ref().filter(|_| job.operation() == Some(VolumeOperation::Backup) && !job.is_finished())?;
+        if job.operation() != Some(VolumeOperation::Backup) || job.is_finished() {
+            return None;
+        }
+        let spec = job.spec.as_ref()?;
         Some((spec.instance.parse().ok()?, TargetKind::from_name(&spec.target)?))
     }
 }

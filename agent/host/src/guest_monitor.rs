@@ -119,12 +119,14 @@ pub fn run(run_dir: &RunDir) -> io::Result<()> {
     let requests = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     requests.set_read_timeout(Some(REAP_INTERVAL))?;
     sd_notify::notify(&[NotifyState::Ready, NotifyState::WatchdogUsec(WATCHDOG_TIMEOUT_US)])?;
+
     let mut pending: BTreeSet<InstanceId> = run_dir.instances_with(RunDir::vm).into_iter().collect();
     let mut threads = BTreeMap::<InstanceId, JoinHandle<()>>::new();
     let mut prober = Prober::new(run_dir);
     loop {
         let _ = sd_notify::notify(&[NotifyState::Watchdog]);
         threads.retain(|_, thread| !thread.is_finished());
+
         // The request for a new run stays pending until the thread of the previous run has finished.
         let (busy, due) = pending.into_iter().partition::<BTreeSet<_>, _>(|instance| threads.contains_key(instance));
         pending = busy;
@@ -134,11 +136,13 @@ pub fn run(run_dir: &RunDir) -> io::Result<()> {
             let run_dir = run_dir.clone();
             threads.insert(instance, thread::Builder::new().spawn(move || guest::watch(&run_dir, &installed))?);
         }
+
         let mut request = [0; MAX_REQUEST_BYTES];
         let received = requests.recv(&mut request);
         let now = Instant::now();
         prober.collect(now);
         let is_idle = threads.is_empty() && prober.is_idle(now);
+
         match received {
             Ok(length) if request[0] == b'/' => prober.begin(Path::new(OsStr::from_bytes(&request[..length])), now),
             Ok(length) => pending.extend(String::from_utf8_lossy(&request[..length]).parse::<InstanceId>().ok()),

@@ -122,7 +122,11 @@ impl NixCommand {
 
     /// Fetches a missing path from another host. Returns `None` if the path is present or peer fetching is disabled.
     async fn copy(&self, path: &StorePath) -> Option<Result<TempRoots, String>> {
-        let copies = self.copies.as_ref().filter(|_| !is_complete(Path::new(path.as_str())))?;
+        let copies = self.copies.as_ref()?;
+        if is_complete(Path::new(path.as_str())) {
+            return None;
+        }
+
         let fetched = copies.fetch(&self.program, &self.roots, path, self.download_timeout).await;
         if let Err(reason) = &fetched {
             tracing::warn!(%path, reason, "cannot fetch store path from other hosts");

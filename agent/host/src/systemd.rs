@@ -143,28 +143,18 @@ impl<N: NixStore> Systemd<N> {
             self.runners.prepare(vm).await?;
         }
         self.prepare_volumes(vm, volumes).await?;
+
         let unit = vm_unit(&vm.instance, vm.failover);
         let installed = async {
             // Re-create the GC root, because stopping the previous run removed it.
             self.runners.add_root(vm).await?;
-            let exit = self.run_dir.vm_exit(&vm.instance);
-            if run_dir::read::<ExitRecord>(&exit)
-                .map_or(true, |last| last.is_some_and(|l| l.generation != vm.generation))
-            {
-                run_dir::remove(&exit).map_err(file_error(&unit))?;
-            }
-            // Restarts are counted per placement.
-            let run = self.run_dir.vm_run(&vm.instance);
-            if !matches!(run_dir::read::<RunRecord>(&run.run()), Ok(Some(run)) if run.generation == vm.generation) {
-                run.remove().map_err(file_error(&unit))?;
-            }
+            self.remove_stale_records(vm).map_err(file_error(&unit))?;
             self.install_vm(vm, epoch).await
         };
-        let (job, limited) = self
-            .services
-            .begin_start(&unit, vm.cpus, Runner::of(&vm.runner).memory_max_mib(vm.memory_max_mib), installed)
-            .await?;
+        let memory_max_mib = Runner::of(&vm.runner).memory_max_mib(vm.memory_max_mib);
+        let (job, limited) = self.services.begin_start(&unit, vm.cpus, memory_max_mib, installed).await?;
         let started = tokio::time::timeout(START_JOB_TIMEOUT, wait_for_start(unit, job)).await.unwrap_or(Ok(()));
+
         let kept = match limited {
             Ok(()) => self.runners.confirm_kept(vm).await,
             Err(error) => Err(error),
@@ -178,7 +168,28 @@ impl<N: NixStore> Systemd<N> {
             self.await_synced(&vm.instance).await?;
             self.runners.release(&vm.instance).await?;
         }
+
         kept.and(started)
+    }
+
+    /// Removes the exit record and the run files of an instance, unless they belong to the placement `vm`.
+    fn remove_stale_records(&self, vm: &VmUnit) -> Result<(), FileError> {
+        let exit = self.run_dir.vm_exit(&vm.instance);
+        let is_exit_stale = match run_dir::read::<ExitRecord>(&exit) {
+            Ok(Some(last)) => last.generation != vm.generation,
+            Ok(None) => false,
+            Err(_) => true,
+        };
+        if is_exit_stale {
+            run_dir::remove(&exit)?;
+        }
+
+        // Restarts are counted per placement, so the count of another placement must not carry over.
+        let run = self.run_dir.vm_run(&vm.instance);
+        if !matches!(run_dir::read::<RunRecord>(&run.run()), Ok(Some(run)) if run.generation == vm.generation) {
+            run.remove()?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn install_vm(&self, vm: &VmUnit, epoch: NodeEpoch) -> Result<(), UnitsError> {
@@ -278,10 +289,12 @@ impl<N: NixStore> Systemd<N> {
 
     async fn start_task(&self, task: &TaskUnit) -> Result<(), UnitsError> {
         self.runners.prepare_task(task).await;
+
         let unit = task_unit(task.task);
         let tasks_dir = self.settings.data_dir.join("tasks");
-        // A cluster that was restored from a backup assigns IDs again.
+        // A cluster that was restored from a backup assigns IDs again, so an earlier task's output may have this ID.
         run_dir::remove(&crate::task_output::path(&tasks_dir, task.task)).map_err(file_error(&unit))?;
+
         let installed = InstalledTask {
             unit: task.clone(),
             account: self.settings.tasks.clone(),
@@ -290,10 +303,12 @@ impl<N: NixStore> Systemd<N> {
         let installed = async { run_dir::write(&self.run_dir.task(task.task), &installed).map_err(file_error(&unit)) };
         let (job, limited) = self.services.begin_start(&unit, task.cpus, task.memory_max_mib, installed).await?;
         let started = wait_for_start(unit.clone(), job).await;
+
         if limited.is_err() {
             self.stop_task(task.task).await?;
             return limited;
         }
+
         if matches!(started, Err(UnitsError::StartFailed { .. })) {
             // A unit that exited before systemd considered it started has still run, as its exit record shows.
             self.services.settle(&unit).await.map_err(|source| UnitsError::Start { unit, source })?;

@@ -10,6 +10,7 @@
 mod events;
 mod jobs;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -87,6 +88,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
     let mut events = Events::subscribe().map_err(NetworkServiceError::Events)?;
     let mut steps = Steps::default();
     _ = steps.record("serve the firewall rules for `blixard doctor`", host_firewall::serve(run_dir));
+
     let status = NetworkStatus::read(run_dir);
     let mut service = Service {
         run_dir,
@@ -103,6 +105,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
         status,
         tap_faults: None,
     };
+
     loop {
         events.watch_files(run_dir).map_err(NetworkServiceError::Events)?;
         service.pass()?;
@@ -229,9 +232,11 @@ impl Service<'_> {
     fn filter_taps(&mut self, plan: &TapPlan, mut status: NetworkStatus) {
         let filtered = self.tables.sync(Table::AntiSpoofing, &plan.anti_spoofing);
         let filtered = self.steps.record("apply the anti-spoofing rules", filtered);
+
         let installed =
             if self.directory.is_some() { self.tables.sync(Table::TapFirewalls, &plan.firewalls) } else { Ok(()) };
         let installed = self.steps.record("install the firewalls", installed);
+
         let ports = &self.guests.ports;
         if let Err(error) = installed.and(filtered.clone()) {
             // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.
@@ -240,11 +245,14 @@ impl Service<'_> {
             }
             status.firewalls.error = Some(error);
         }
+
         for result in status.networks.values_mut().filter(|result| result.is_ok()) {
             result.clone_from(&filtered);
         }
-        status.filtered_taps = ports.iter().filter(|_| filtered.is_ok()).map(|port| port.index).collect();
-        status.filter_error = filtered.err().filter(|_| !ports.is_empty());
+        status.filtered_taps =
+            if filtered.is_ok() { ports.iter().map(|port| port.index).collect() } else { BTreeSet::new() };
+        status.filter_error = if ports.is_empty() { None } else { filtered.err() };
+
         self.publish(status);
     }
 

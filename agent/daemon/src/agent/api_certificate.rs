@@ -33,6 +33,7 @@ impl ApiCertificate {
     pub async fn run(self) {
         let mut certificate = std::fs::read(self.dir.join(FILE)).unwrap_or_default();
         let mut delay = RETRY_DELAY.0;
+
         while let Some(node) = self.transport.identity() {
             let current = node.for_api(certificate.clone(), self.clock).ok();
             let is_due = current.as_ref().is_none_or(|current| current.needs_renewal(self.clock));
@@ -41,6 +42,7 @@ impl ApiCertificate {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
+
             match self.obtain(&node).await {
                 Ok(next) => {
                     certificate = next.issued.certificate.clone();

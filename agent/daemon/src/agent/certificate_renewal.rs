@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::pki::{Clock, IdentityError, Issued, NodeIdentity};
-use blixard_cluster::server::{Handle, ProposeError};
+use blixard_cluster::server::Handle;
 use blixard_cluster::transport::Transport;
 use blixard_model::command::Command;
 use blixard_model::types::{Hash, RotationStep};
@@ -71,6 +71,7 @@ impl Renewer {
         // The identity on disk. After a failed write it differs from the identity in use.
         let mut stored = identity.clone();
         self.share_with_relay(&identity);
+
         loop {
             changes.mark_unchanged();
             let delay = match self.reconcile(&mut identity, &mut stored).await {
@@ -87,6 +88,7 @@ impl Renewer {
                     RETRY_INTERVAL
                 }
             };
+
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 result = changes.changed() => if result.is_err() { return },
@@ -96,59 +98,76 @@ impl Renewer {
 
     /// Renews, stores and reports the certificate as needed.
     async fn reconcile(&self, identity: &mut NodeIdentity, stored: &mut NodeIdentity) -> Result<(), String> {
-        let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
-        let mut wanted = self.required_cas().map_err(|error| text(&error))?;
+        let mut required = self.required_cas()?;
         let mut barrier_error = None;
-        if wanted.as_ref().is_some_and(|wanted| wanted.authorities != identity.issued.authorities) {
-            // After a restart, the local state may be older than the certificate.
+        if required.as_ref().is_some_and(|required| required.authorities != identity.issued.authorities) {
+            // After a restart, the local state may be older than the certificate, so a quorum must confirm the change.
             match self.handle.barrier().await {
-                Ok(()) => wanted = self.required_cas().map_err(|error| text(&error))?,
-                // With an expired certificate the node cannot reach a quorum, so it must renew first.
-                Err(error) => (wanted, barrier_error) = (None, Some(text(&error))),
+                Ok(()) => required = self.required_cas()?,
+                Err(error) => {
+                    // With an expired certificate the node cannot reach a quorum, so the error is returned only after
+                    // the certificate has been renewed, if that is due.
+                    required = None;
+                    barrier_error = Some(blixard_sys::error_chain(&error));
+                }
             }
         }
-        let next = match &wanted {
-            Some(wanted) if wanted.authorities != identity.issued.authorities => {
-                Some(self.with_authorities(identity, wanted.authorities.clone()).await?)
-            }
-            _ if identity.needs_renewal(self.clock) => {
-                let issuer = Hash::of(&identity.issued.authorities[0]);
-                Some(
-                    self.obtain_certificate(identity, issuer, |certificate| identity.renewed(certificate, self.clock))
-                        .await?,
-                )
-            }
-            _ => None,
-        };
-        if let Some(next) = next {
-            self.transport.set_identity(&next).map_err(|error| text(&error))?;
+
+        if let Some(next) = self.next_identity(identity, required.as_ref()).await? {
+            self.transport.set_identity(&next).map_err(|error| blixard_sys::error_chain(&error))?;
             tracing::info!(node = %next.node, "this host's certificate or trusted CAs changed");
             self.share_with_relay(&next);
             *identity = next;
         }
+
         if *stored != *identity {
             self.persist(identity)
                 .map_err(|error| format!("cannot write the certificate to {}: {error}", self.dir.display()))?;
             stored.clone_from(identity);
         }
-        match (barrier_error, wanted.and_then(|wanted| wanted.step)) {
-            (Some(reason), _) => Err(reason),
-            (None, Some(step)) => self.report_step(step).await,
-            (None, None) => Ok(()),
+
+        if let Some(reason) = barrier_error {
+            return Err(reason);
         }
+        if let Some(step) = required.and_then(|required| required.step) {
+            self.report_step(step).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the identity that replaces `identity`, if its CAs have changed or its certificate is due for renewal.
+    async fn next_identity(
+        &self,
+        identity: &NodeIdentity,
+        required: Option<&RequiredCas>,
+    ) -> Result<Option<NodeIdentity>, String> {
+        if let Some(required) = required
+            && required.authorities != identity.issued.authorities
+        {
+            return self.with_authorities(identity, required.authorities.clone()).await.map(Some);
+        }
+        if !identity.needs_renewal(self.clock) {
+            return Ok(None);
+        }
+
+        let issuer = Hash::of(&identity.issued.authorities[0]);
+        self.obtain_certificate(identity, issuer, |certificate| identity.renewed(certificate, self.clock))
+            .await
+            .map(Some)
     }
 
     /// Returns the required CA configuration, or `None` if this node has no cluster state yet.
-    fn required_cas(&self) -> Result<Option<RequiredCas>, ProposeError> {
+    fn required_cas(&self) -> Result<Option<RequiredCas>, String> {
         let node = self.handle.node();
-        self.handle.read(|state, _| {
+        let read = self.handle.read(|state, _| {
             let cluster = state.cluster()?;
             let reported = state.nodes().get(&node)?.rotation_step;
             Some(RequiredCas {
                 authorities: cluster.authorities().into_iter().map(<[u8]>::to_vec).collect(),
                 step: cluster.rotation_step().filter(|step| reported < Some(*step)),
             })
-        })
+        });
+        read.map_err(|error| blixard_sys::error_chain(&error))
     }
 
     /// Returns `identity` with `authorities` as its CAs, reissuing the certificate unless the first CA issued it.

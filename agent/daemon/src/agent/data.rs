@@ -41,19 +41,22 @@ impl Data {
     pub fn open(dir: PathBuf) -> Result<Self, AgentError> {
         let path = dir.join(STORE);
         let log = dir.join(WAL);
-        let unfinished = || Store::remove_unfinished(&FsStoreDir::new(&path)).map_err(AgentError::OpenStore);
+        let remove_unfinished = || Store::remove_unfinished(&FsStoreDir::new(&path)).map_err(AgentError::OpenStore);
+
         // Lock before touching anything, because another agent may have the files open. A worker has only a store,
         // which has its own lock.
-        let locked = (log.exists() || !path.exists()).then(|| wal::WalDir::open(&log)).transpose();
-        let locked = locked.map_err(AgentError::OpenWal)?;
-        if locked.is_some() {
+        let mut locked = None;
+        if log.exists() || !path.exists() {
+            locked = Some(wal::WalDir::open(&log).map_err(AgentError::OpenWal)?);
             // The unfinished file may have filled the disk, and opening the WAL requires free space.
-            unfinished()?;
+            remove_unfinished()?;
         }
+
         let store = Store::open(&path).map_err(AgentError::OpenStore)?;
         if locked.is_none() {
-            unfinished()?;
+            remove_unfinished()?;
         }
+
         let record = store.as_ref().map(Store::identity).transpose().map_err(AgentError::OpenStore)?.flatten();
         let is_server =
             record.as_deref().and_then(Enrollment::decode_unchecked).is_none_or(|enrollment| enrollment.raft.is_some());
@@ -73,22 +76,23 @@ impl Data {
         record: Option<Vec<u8>>,
         log: Option<wal::WalDir>,
     ) -> Result<Self, AgentError> {
-        if let Some(record) = record.as_ref().filter(|_| !store.is_uninitialised()) {
+        if let Some(record) = &record
+            && !store.is_uninitialised()
+        {
             store = store.reset(record).map_err(AgentError::OpenStore)?;
         }
-        log.map_or(Ok(()), wal::WalDir::remove).map_err(AgentError::OpenWal)?;
+        if let Some(log) = log {
+            log.remove().map_err(AgentError::OpenWal)?;
+        }
         Ok(Self { dir, store, enrollment: record, replica: None })
     }
 
+    /// Opens the data of a server, or of a host that has not joined yet. Creates the store at `path` if there is none.
     fn with_replica(dir: PathBuf, path: &Path, store: Option<Store>, locked: wal::WalDir) -> Result<Self, AgentError> {
-        let read = |store: Store| {
-            let loaded = store.load::<StateLoader>()?;
-            Ok((store, loaded))
-        };
-        // Both are slow with large data, so they run in parallel.
+        // Opening the WAL and loading the store are both slow with large data, so they run in parallel.
         let (opened, stored) = std::thread::scope(|scope| {
             let opened = scope.spawn(|| Wal::open_on(locked, wal::SEGMENT_BYTES));
-            let stored = store.map(read).transpose();
+            let stored = store.map(load).transpose();
             (opened.join().expect("opening the WAL does not panic"), stored)
         });
         let (mut log, mut replay) = opened.map_err(AgentError::OpenWal)?;
@@ -96,20 +100,26 @@ impl Data {
             Some(stored) => stored,
             // A new store would make this a new host, which could bootstrap a cluster on the old host's WAL.
             None if replay != Replay::default() => return Err(AgentError::StoreMissing { path: path.to_owned() }),
-            None => Store::create(path).and_then(read).map_err(AgentError::OpenStore)?,
+            None => Store::create(path).and_then(load).map_err(AgentError::OpenStore)?,
         };
+
         let Loaded { rows, checkpoint, installed, identity } = loaded;
         let state = rows.finish().map_err(|source| AgentError::Load { path: path.to_owned(), source })?;
         if installed {
             log.restart_after_snapshot(&mut replay, checkpoint.position).map_err(AgentError::OpenWal)?;
         }
+
         // An uninitialised store has no membership.
-        let membership = Some(checkpoint.membership).filter(|servers| !servers.voters.is_empty());
+        let membership = if checkpoint.membership.voters.is_empty() {
+            Membership::bootstrapped_by(BOOTSTRAP_RAFT_ID)
+        } else {
+            checkpoint.membership
+        };
         let recovered = Recovered {
             base: replay.base,
             entries: replay.entries,
             hard_state: replay.hard_state,
-            membership: membership.unwrap_or_else(|| Membership::bootstrapped_by(BOOTSTRAP_RAFT_ID)),
+            membership,
             applied: checkpoint.position.index,
         };
         Ok(Self { dir, store, enrollment: identity, replica: Some(Replica { wal: log, recovered, state }) })
@@ -143,4 +153,10 @@ impl Data {
         drop(store.reset(enrollment).map_err(AgentError::OpenStore)?);
         Self::open(dir)
     }
+}
+
+/// Reads all rows of a store, and returns the store with its contents.
+fn load(store: Store) -> Result<(Store, Loaded<StateLoader>), StoreError> {
+    let loaded = store.load()?;
+    Ok((store, loaded))
 }

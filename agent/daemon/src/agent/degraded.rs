@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
 
 use super::{AgentError, Control, notify, wait_for_stop, watchdog};
-use crate::api::{self, Stage};
+use crate::api::{self, ApiError, Stage};
 use crate::config::Config;
 use crate::notifications::agent_failure;
 
@@ -38,28 +38,16 @@ pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiv
     notify(&[NotifyState::Status(&reason)]);
     let _fed = watchdog::start(&tokio::runtime::Handle::current());
     let (stage, stages) = watch::channel(Stage::Failed(reason.clone()));
-    let naming_guests = async {
-        let run_dir = RunDir::new(run_dir);
-        let mut samples = tokio::time::interval(GUEST_POLL_INTERVAL);
-        loop {
-            samples.tick().await;
-            let paused: Vec<_> = guest_monitor::waiting(&run_dir).keys().map(ToString::to_string).collect();
-            stage.send_replace(Stage::Failed(with_paused_guests(&reason, &paused)));
+
+    let notifying = async {
+        // A removal is not a failure to report, because an operator has requested it.
+        if !matches!(error, AgentError::Node(NodeError::Removed { .. })) {
+            agent_failure::report(config, &reason).await;
         }
+        std::future::pending::<()>().await;
     };
     let serving = async {
-        let served = match api::listen(&run_dir.join("api.sock")) {
-            Ok(socket) => {
-                api::serve(
-                    socket,
-                    Routes::new(api::ApiRouter::new(api::Service::new(stages, None))),
-                    std::future::pending(),
-                )
-                .await
-            }
-            Err(error) => Err(error),
-        };
-        if let Err(error) = served {
+        if let Err(error) = serve_api(run_dir, stages).await {
             tracing::warn!(
                 error = blixard_sys::error_chain(&error),
                 "cannot serve the API to report why the agent has stopped"
@@ -67,13 +55,7 @@ pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiv
         }
         std::future::pending::<()>().await;
     };
-    let notifying = async {
-        // An operator has requested a removal.
-        if !matches!(error, AgentError::Node(NodeError::Removed { .. })) {
-            agent_failure::report(config, &reason).await;
-        }
-        std::future::pending::<()>().await;
-    };
+
     tokio::select! {
         () = wait_for_stop(control) => {}
         () = tokio::time::sleep(DEGRADED_TIMEOUT) => {}
@@ -83,7 +65,25 @@ pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiv
         }
         () = notifying => {}
         () = serving => {}
-        () = naming_guests => {}
+        () = report_paused_guests(run_dir, &reason, &stage) => {}
+    }
+}
+
+/// Serves an API that has no node behind it, and so responds only with the failure in `stages`.
+async fn serve_api(run_dir: &Path, stages: watch::Receiver<Stage>) -> Result<(), ApiError> {
+    let socket = api::listen(&run_dir.join("api.sock"))?;
+    let routes = Routes::new(api::ApiRouter::new(api::Service::new(stages, None)));
+    api::serve(socket, routes, std::future::pending()).await
+}
+
+/// Keeps the list of paused guests in the failure that the API reports up to date. Never returns.
+async fn report_paused_guests(run_dir: &Path, reason: &str, stage: &watch::Sender<Stage>) {
+    let run_dir = RunDir::new(run_dir);
+    let mut samples = tokio::time::interval(GUEST_POLL_INTERVAL);
+    loop {
+        samples.tick().await;
+        let paused: Vec<_> = guest_monitor::waiting(&run_dir).keys().map(ToString::to_string).collect();
+        stage.send_replace(Stage::Failed(with_paused_guests(reason, &paused)));
     }
 }
 

@@ -36,6 +36,7 @@ fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
 pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results: watch::Sender<Readable>) {
     let mut changes = handle.changes();
     let mut is_failing = false;
+
     while let Ok(paths) = handle.read(|state, _| needed_files(state)) {
         if !paths.is_empty() {
             let run_dir = run_dir.clone();
@@ -43,6 +44,7 @@ pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results
             let requested = paths.clone();
             let checked = tokio::task::spawn_blocking(move || access::readable(&run_dir, account, &requested)).await;
             let Ok(checked) = checked else { return };
+
             match &checked {
                 Ok(readable) => {
                     let latest: Readable = paths.iter().map(|path| (path.clone(), readable.contains(path))).collect();
@@ -55,6 +57,7 @@ pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results
             }
             is_failing = checked.is_err();
         }
+
         let other_files = async {
             while changes.changed().await.is_ok()
                 && handle.read(|state, _| needed_files(state) == paths).unwrap_or(false)

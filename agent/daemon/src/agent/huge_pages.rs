@@ -28,9 +28,14 @@ pub struct HugePages {
 impl HugePages {
     /// Returns how much of the pool the host does not offer. `runners` is `None` if the servers do not list them.
     pub fn withheld_mib(&mut self, pool_mib: u64, runners: Option<&[proto::InstanceRunner]>) -> u64 {
-        let Some(runners) = runners.filter(|_| pool_mib > 0) else { return 0 };
+        if pool_mib == 0 {
+            return 0;
+        }
+        let Some(runners) = runners else { return 0 };
+
         let known = runners.iter().filter_map(|one| Some((one.runner.clone(), self.examine(&one.runner)?)));
         self.examined = known.collect();
+
         // The host does not fetch the runner of a VM that it is too small for, which may be only for lack of the pool.
         // Offering the pool makes that runner wanted, which must not withdraw the offer.
         let unknown = runners.chunk_by(|one, next| one.instance == next.instance).filter(|own| {
@@ -38,6 +43,7 @@ impl HugePages {
             !is_about_to_know && own.iter().all(|one| !self.examined.contains_key(&one.runner))
         });
         self.unknown = unknown.map(|own| own[0].instance.clone()).collect();
+
         if self.unknown.is_empty() && !self.examined.values().any(|uses_pool| *uses_pool) { pool_mib } else { 0 }
     }
 

@@ -14,7 +14,8 @@ use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use blixard_model::command::{Command, Entry, NewNode, Reply};
 use blixard_model::format;
 use blixard_model::limits::BACKGROUND_APPLY_BYTES;
-use blixard_model::types::{ClusterId, Hash, NodeId, SecretId};
+use blixard_model::types::{ClusterEpoch, ClusterId, Hash, NodeId, NodeName, SecretId};
+use blixard_sys::error_chain;
 use tokio::time::Instant;
 
 use crate::api;
@@ -44,7 +45,7 @@ impl InboundHandler {
             .as_ref()
             .ok_or("this host cannot sign certificates without the cluster secret; use a host that has the secret")?;
         let authority = Authority::unseal(sealed_key, secrets);
-        Ok(authority.map_err(|error| blixard_sys::error_chain(&error))?.with_clock(self.clock))
+        Ok(authority.map_err(|error| error_chain(&error))?.with_clock(self.clock))
     }
 
     /// Rejects a host that authenticated with a secret that has since been rotated out.
@@ -62,19 +63,18 @@ impl InboundHandler {
 
     /// Issues a certificate for the member that owns the key in `request`; see [`Inbound::renew`].
     pub fn reissue(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, String> {
-        let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         let (handle, _) = self.node.get().ok_or("this host is starting; try again")?;
-        let key = Authority::key_of(request).map_err(|error| text(&error))?;
+        let key = Authority::key_of(request).map_err(|error| error_chain(&error))?;
         let read = handle.read(|state, _| {
             let member = state.nodes().iter().find(|(_, node)| node.key == key).map(|(node, _)| *node);
             (state.cluster().cloned(), member)
         });
-        let (cluster, member) = read.map_err(|error| text(&error))?;
+        let (cluster, member) = read.map_err(|error| error_chain(&error))?;
         let cluster = cluster.ok_or("the cluster is being bootstrapped; try again")?;
         let member =
             member.ok_or("this key does not belong to a cluster member: its host was removed or has not joined")?;
         let authority = self.unseal(cluster.sealed_key_of(issuer).unwrap_or(&cluster.sealed_ca_key))?;
-        authority.issue(request, cluster.epoch, member).map_err(|error| text(&error))
+        authority.issue(request, cluster.epoch, member).map_err(|error| error_chain(&error))
     }
 
     /// Starts dispatching peer requests to `handle`.
@@ -82,69 +82,82 @@ impl InboundHandler {
         assert!(self.node.set((handle, cluster)).is_ok(), "an agent joins the cluster only once");
     }
 
+    /// Admits a joining host to the cluster, and issues its certificate.
     async fn issue(&self, candidate: Candidate) -> Result<Admission, String> {
-        let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         let (handle, _) = self.node.get().ok_or("this host is starting; try again")?;
+        let Candidate { name, address, request, supported_level, role, previous_epoch, credential } = candidate;
+
         // Check before proposing: a join that cannot get a certificate must not consume a token.
-        let cluster = handle.read(|state, _| state.cluster().cloned()).map_err(|error| text(&error))?;
+        let cluster = handle.read(|state, _| state.cluster().cloned()).map_err(|error| error_chain(&error))?;
         let cluster = cluster.ok_or("the cluster is being bootstrapped; try again")?;
         self.unseal(&cluster.sealed_ca_key)?;
-        if let Credential::Secret(proved) = candidate.credential {
+        if let Credential::Secret(proved) = credential {
             self.check_secret(&cluster, proved)?;
         }
-        let key = Authority::key_of(&candidate.request).map_err(|error| text(&error))?;
-        let Candidate {
-            name,
-            address,
-            request,
-            supported_level: understands,
-            role,
-            previous_epoch: was_in,
-            credential,
-        } = candidate;
-        // The joining agent may be newer than the cluster; see `registered_level`.
-        let understands = understands.min(cluster.level);
-        let new = NewNode { name: name.clone(), address: address.clone(), key, understands, role };
+        let key = Authority::key_of(&request).map_err(|error| error_chain(&error))?;
         if !matches!(credential, Credential::Secret(_)) {
-            handle.barrier().await.map_err(|error| text(&error))?;
-            // A server validates the credential before proposing, so guessed tokens or keys cost the cluster nothing.
-            // A worker cannot, because it has neither the tokens nor the manifest.
-            let known = handle.read(|state, raft_status| match (raft_status.raft, &credential) {
-                (Some(_), Credential::Token { id, secret, expires }) => {
-                    state.find_token(*id, secret, *expires, now()).map(|_| ())
-                }
-                (Some(_), Credential::Key(key)) => state.check_key(&name, key),
-                _ => Ok(()),
-            });
-            known.map_err(|error| text(&error))?.map_err(|refusal| refusal.one_line())?;
+            check_token_or_key(handle, &name, &credential).await?;
         }
-        let command = match (credential, was_in) {
-            (Credential::Secret(_), None) => Command::Admit(new),
-            (Credential::Secret(_), Some(was_in)) => Command::Rejoin { host: new, was_in },
-            (Credential::Key(key), was_in) => Command::AdmitDeclared { key, host: new, was_in },
-            (Credential::Token { id, secret, expires }, was_in) => {
-                Command::RedeemToken { token: id, secret, expires, host: new, was_in }
-            }
-        };
-        let response = handle.propose(command).await.map_err(|error| text(&error))?;
+
+        // The joining agent may be newer than the cluster; see `registered_level`.
+        let understands = supported_level.min(cluster.level);
+        let host = NewNode { name: name.clone(), address: address.clone(), key, understands, role };
+        let command = admission_command(host, &credential, previous_epoch);
+        let response = handle.propose(command).await.map_err(|error| error_chain(&error))?;
         if let Some(reason) = response.reply.refusal() {
             return Err(reason.one_line());
         }
-        let (node, raft) = match response.reply {
-            Reply::Admitted { node, raft } => (node, raft),
-            reply => return Err(format!("unexpected response: {reply:?}")),
-        };
+
+        match response.reply {
+            Reply::Admitted { node, raft } => self.certify(handle, node, Member { name, address, raft }, &request),
+            reply => Err(format!("unexpected response: {reply:?}")),
+        }
+    }
+
+    /// Returns the admission of a new member, with a certificate for the key in `request`.
+    fn certify(&self, handle: &Handle, node: NodeId, member: Member, request: &[u8]) -> Result<Admission, String> {
         // Read after admission: a CA rotation waits for every node admitted before its last step.
         let read = handle.read(|state, _| (state.cluster().cloned(), directory_of(state)));
-        let (cluster, members) = read.map_err(|error| text(&error))?;
+        let (cluster, directory) = read.map_err(|error| error_chain(&error))?;
         let cluster = cluster.expect("a bootstrapped cluster stays bootstrapped");
-        let issued = self.unseal(&cluster.sealed_ca_key)?.issue(&request, cluster.epoch, node);
-        let certificate = issued.map_err(|error| text(&error))?;
-        let issued =
-            Issued { authorities: cluster.authorities().into_iter().map(<[u8]>::to_vec).collect(), certificate };
-        let mut members = members.servers_and(node);
-        members.insert(node, Member { name, address, raft });
+
+        let authority = self.unseal(&cluster.sealed_ca_key)?;
+        let certificate = authority.issue(request, cluster.epoch, node).map_err(|error| error_chain(&error))?;
+        let authorities = cluster.authorities().into_iter().map(<[u8]>::to_vec).collect();
+        let issued = Issued { authorities, certificate };
+
+        let raft = member.raft;
+        let mut members = directory.servers_and(node);
+        members.insert(node, member);
         Ok(Admission { cluster: cluster.id, epoch: cluster.epoch, issued, node, raft, members })
+    }
+}
+
+/// Rejects an unknown token or key before it is proposed, so that guessed ones cost the cluster nothing.
+///
+/// A worker accepts any, because it has neither the tokens nor the manifest.
+async fn check_token_or_key(handle: &Handle, name: &NodeName, credential: &Credential) -> Result<(), String> {
+    handle.barrier().await.map_err(|error| error_chain(&error))?;
+    let read = handle.read(|state, raft_status| match (raft_status.raft, credential) {
+        (Some(_), Credential::Token { id, secret, expires }) => {
+            state.find_token(*id, secret, *expires, now()).map(|_| ())
+        }
+        (Some(_), Credential::Key(key)) => state.check_key(name, key),
+        _ => Ok(()),
+    });
+    let checked = read.map_err(|error| error_chain(&error))?;
+    checked.map_err(|refusal| refusal.one_line())
+}
+
+/// Returns the command that admits `host`. `was_in` is the epoch in which the host was a member before, if it was.
+fn admission_command(host: NewNode, credential: &Credential, was_in: Option<ClusterEpoch>) -> Command {
+    match (*credential, was_in) {
+        (Credential::Secret(_), None) => Command::Admit(host),
+        (Credential::Secret(_), Some(was_in)) => Command::Rejoin { host, was_in },
+        (Credential::Key(key), _) => Command::AdmitDeclared { key, host, was_in },
+        (Credential::Token { id, secret, expires }, _) => {
+            Command::RedeemToken { token: id, secret, expires, host, was_in }
+        }
     }
 }
 
@@ -171,7 +184,7 @@ impl Inbound for InboundHandler {
     async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal> {
         let (handle, _) = self.node.get().ok_or_else(|| PeerRefusal("this host is starting; try again".to_owned()))?;
         let assignments = handle.assignments_of(from, &self.runtime).await;
-        assignments.map_err(|error| PeerRefusal(blixard_sys::error_chain(&error)))
+        assignments.map_err(|error| PeerRefusal(error_chain(&error)))
     }
 
     fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat {

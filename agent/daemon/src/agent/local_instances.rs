@@ -124,7 +124,7 @@ impl<U: Units> Instances for LocalInstances<U> {
 /// Examines the persistence of the data directory. The API adds the problems of its disks.
 fn examine_storage(config: &Config) -> proto::HostStorage {
     let mut directories = vec![config.raft_dir()];
-    // Even a look at a hanging disk may not return.
+    // Any access to a hanging disk may block forever, so the volumes are skipped while a disk has a fault.
     if !FileSystems::read(&RunDir::new(&config.node.run_dir)).has_fault() {
         directories.push(VolumeDir::new(&config.node.data_dir).root().to_owned());
     }
@@ -138,15 +138,10 @@ fn examine_storage(config: &Config) -> proto::HostStorage {
 }
 
 /// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.
-fn examine(
-    config: &Config,
-    mut needed: Vec<String>,
-    watchdog_timeout_seconds: u32,
-) -> Result<proto::Examination, String> {
+fn examine(config: &Config, needed: Vec<String>, watchdog_timeout_seconds: u32) -> Result<proto::Examination, String> {
     let classes = Path::new(devices::CLASSES);
-    let own = config.vms.bridge.clone();
-    let sysctls = Path::new(devices::SYSCTLS);
     let run_dir = RunDir::new(&config.node.run_dir);
+
     let mut taps = host_firewall::antispoof_taps(&run_dir);
     let listing = host_firewall::ruleset(&run_dir);
     let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
@@ -154,37 +149,19 @@ fn examine(
     let network = proto::HostNetwork {
         ruleset_fault: listing.as_ref().err().map(|error| format!("blixard-taps.service: {error}")).unwrap_or_default(),
         unguarded_taps: taps,
-        ipv6_macvtaps: devices::ipv6_macvtaps(classes, sysctls),
+        ipv6_macvtaps: devices::ipv6_macvtaps(classes, Path::new(devices::SYSCTLS)),
         private_filters: rules.private_filters(),
         service_filters: rules.service_filters(),
     };
-    let bridge = |name: String| {
-        let found = devices::bridge(classes, &name);
-        let exists = found.is_some();
-        let Bridge { up, mtu, uplinks, taps } = found.unwrap_or_default();
-        let calls = |tables| exists && calls_netfilter(classes, sysctls, &name, tables);
-        let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
-        proto::Bridge {
-            exists,
-            up: up && !devices::is_unplugged(&name),
-            mtu,
-            uplinks: uplinks.into_iter().collect(),
-            taps: taps.into_iter().collect(),
-            netfilter: families.ipv4 || families.ipv6,
-            forward_filters: rules.forward_filters(&name, families),
-            reverse_path_filters: rules.reverse_path_filters(&name, families),
-            name,
-        }
-    };
-    needed.retain(|name| Some(name) != own.as_ref());
-    let others = needed.into_iter().map(bridge).filter(|bridge| bridge.exists);
+
     let usage = inventory::usage(&config.node.data_dir).map_err(|error| error_chain(&error))?;
     let writes = devices::time_writes(&config.raft_dir());
+
     Ok(proto::Examination {
         wants_watchdog: config.fence.watchdog.is_some(),
         watchdogs: devices::watchdogs(classes, watchdog_timeout_seconds),
         kvm: devices::has_kvm(),
-        bridges: own.map(bridge).into_iter().chain(others).collect(),
+        bridges: examine_bridges(config, needed, &rules),
         fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),
         fsync_fault: writes.err().map(|error| error.to_string()).unwrap_or_default(),
         network: Some(network),
@@ -193,4 +170,43 @@ fn examine(
         free_disk_bytes: usage.free_disk_bytes,
         ..proto::Examination::default()
     })
+}
+
+/// Examines this host's default bridge, even if it is missing, and then the other `needed` bridges that exist.
+fn examine_bridges(config: &Config, mut needed: Vec<String>, rules: &Ruleset<'_>) -> Vec<proto::Bridge> {
+    let mut bridges = Vec::new();
+    if let Some(default) = &config.vms.bridge {
+        needed.retain(|name| name != default);
+        bridges.push(examine_bridge(default.clone(), rules));
+    }
+
+    let others = needed.into_iter().map(|name| examine_bridge(name, rules));
+    bridges.extend(others.filter(|bridge| bridge.exists));
+    bridges
+}
+
+/// Examines one bridge, and the host's firewall rules that affect it.
+fn examine_bridge(name: String, rules: &Ruleset<'_>) -> proto::Bridge {
+    let classes = Path::new(devices::CLASSES);
+    let sysctls = Path::new(devices::SYSCTLS);
+
+    let found = devices::bridge(classes, &name);
+    let exists = found.is_some();
+    let Bridge { up, mtu, uplinks, taps } = found.unwrap_or_default();
+    let families = Families {
+        ipv4: exists && calls_netfilter(classes, sysctls, &name, "iptables"),
+        ipv6: exists && calls_netfilter(classes, sysctls, &name, "ip6tables"),
+    };
+
+    proto::Bridge {
+        exists,
+        up: up && !devices::is_unplugged(&name),
+        mtu,
+        uplinks: uplinks.into_iter().collect(),
+        taps: taps.into_iter().collect(),
+        netfilter: families.ipv4 || families.ipv6,
+        forward_filters: rules.forward_filters(&name, families),
+        reverse_path_filters: rules.reverse_path_filters(&name, families),
+        name,
+    }
 }

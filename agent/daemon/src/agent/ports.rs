@@ -13,7 +13,7 @@ use blixard_host::run_dir::RunDir;
 use blixard_model::types::{Hash, NodeName};
 use http::StatusCode;
 use rustls::ServerConfig;
-use rustls::server::Acceptor;
+use rustls::server::{Acceptor, ClientHello};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -40,6 +40,7 @@ struct PortServer {
 pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
     let ports = PortServer { api: api.clone(), host: config.name().clone(), configured_tls: watch::Sender::default() };
     let mut tasks = JoinSet::new();
+
     if let Some(web) = config.web.clone() {
         if let Some((certificate, key)) = web.certificate_file.zip(web.key_file) {
             tasks.spawn(ports.clone().reload_certificate(certificate, key));
@@ -51,6 +52,7 @@ pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
             http_listener::accept(listener, |tcp| ports.clone().serve_user(tcp, routes.clone())).await;
         });
     }
+
     if let Some(metrics) = config.metrics.clone() {
         let routes = metrics::routes(api.clone(), config.name().clone(), RunDir::new(&config.node.run_dir));
         tasks.spawn(async move {
@@ -61,6 +63,7 @@ pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
             .await;
         });
     }
+
     tasks
 }
 
@@ -109,6 +112,7 @@ impl PortServer {
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         let mut first = [0];
         let Ok(Ok(1)) = timeout_at(deadline, tcp.peek(&mut first)).await else { return };
+
         // HTTP starts with a method name, TLS with byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
         if first[0].is_ascii_uppercase() {
             let refusal =
@@ -116,22 +120,33 @@ impl PortServer {
             return http_listener::serve_connection(tcp, Router::new().fallback(refusal), http::Extensions::new())
                 .await;
         }
+
         let handshake = async {
             let begun = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.ok()?;
-            let tls = if begun.client_hello().server_name() == Some(API_NAME) {
-                let for_api = self.api.ports().borrow().api_identity.clone();
-                let for_api = for_api.filter(|_| !user_port::needs_node_certificate(&begun.client_hello()));
-                user_port::for_api_clients(&*for_api.or_else(|| self.api.identity())?)
-            } else {
-                self.configured_tls.borrow().clone().or_else(|| user_port::for_browsers(&*self.api.identity()?))
-            };
-            begun.into_stream(tls?).await.ok()
+            let tls = self.tls_for(&begun.client_hello())?;
+            begun.into_stream(tls).await.ok()
         };
         let Ok(Some(stream)) = timeout_at(deadline, handshake).await else { return };
+
         let mut extensions = http::Extensions::new();
         if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
             extensions.insert(CredentialHash::Certificate(Hash::of(certificate)));
         }
         http_listener::serve_connection(stream, routes, extensions).await;
+    }
+
+    /// Returns the TLS configuration for a client, or `None` if this host has no suitable certificate yet.
+    fn tls_for(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
+        if hello.server_name() != Some(API_NAME) {
+            let configured = self.configured_tls.borrow().clone();
+            return configured.or_else(|| user_port::for_browsers(&*self.api.identity()?));
+        }
+
+        let api_identity = self.api.ports().borrow().api_identity.clone();
+        let identity = match api_identity {
+            Some(identity) if !user_port::needs_node_certificate(hello) => identity,
+            _ => self.api.identity()?,
+        };
+        user_port::for_api_clients(&identity)
     }
 }

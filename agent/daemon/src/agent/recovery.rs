@@ -195,6 +195,7 @@ pub fn load_backup(file: &Path, config: Config, understands: Level) -> Result<Re
         return Err(RecoveryError::Worker);
     }
     let secrets = read_secrets(&config)?;
+
     let dir = config.raft_dir();
     make_dir(&config.node.data_dir, 0o755).map_err(RecoveryError::Open)?;
     make_dir(&dir, 0o700).map_err(RecoveryError::Open)?;
@@ -202,19 +203,26 @@ pub fn load_backup(file: &Path, config: Config, understands: Level) -> Result<Re
     if data.enrollment.as_deref().and_then(Enrollment::stored_cluster).is_some() {
         return Err(RecoveryError::AlreadyInitialised { path: data.dir });
     }
-    let failed = |source| RecoveryError::Backup { path: file.to_owned(), source };
-    let mut loading = StateLoader::default();
-    let mut level = Level(0);
-    let read = read_backup(open_backup(file)?, |head| level = head.level, |row| loading.extend([row]));
-    if level > understands {
-        return Err(RecoveryError::Unfit(NodeError::TooOld { level, understands }));
-    }
-    let head = read.map_err(failed)?;
-    let rows = |source| RecoveryError::Rows { path: file.to_owned(), source };
-    let state = loading.finish().map_err(rows)?;
+
+    let (head, state) = read_state(file, understands)?;
     let cluster = state.cluster().ok_or(RecoveryError::Begin(BeginEpochError::NoCluster))?;
     let authority = Authority::unseal(&cluster.sealed_ca_key, &secrets).map_err(RecoveryError::Issue)?;
     Ok(Restorable { config, data, head, state, authority })
+}
+
+/// Returns the header of a backup and the state in it. `understands` is the newest feature level of this agent.
+fn read_state(file: &Path, understands: Level) -> Result<(BackupHeader, State), RecoveryError> {
+    let mut loader = StateLoader::default();
+    let mut level = Level(0);
+    let read = read_backup(open_backup(file)?, |head| level = head.level, |row| loader.extend([row]));
+
+    // The level is checked first, because it may be the reason why the rest of the backup is unreadable.
+    if level > understands {
+        return Err(RecoveryError::Unfit(NodeError::TooOld { level, understands }));
+    }
+    let head = read.map_err(|source| RecoveryError::Backup { path: file.to_owned(), source })?;
+    let state = loader.finish().map_err(|source| RecoveryError::Rows { path: file.to_owned(), source })?;
+    Ok((head, state))
 }
 
 /// Reads a whole backup and returns its header.
@@ -265,15 +273,18 @@ impl Restorable {
             understands: Level::NEWEST,
             role: self.config.role(),
         };
+
         let beginner = InitialNode::Newcomer { host: &host, replaces };
         let (node, raft) = self
             .state
             .begin_epoch(EpochOrigin::Restored, beginner, random_tag(), now())
             .map_err(RecoveryError::Begin)?;
         adopt_volumes(&mut self.state, &self.config, node)?;
+
         let Self { config, data, head, state, authority } = &self;
         let enrollment = first_enrollment(state, authority, &key, node, raft)?;
         let recovered = Recovered { base: head.position, ..Recovered::default() }.force_new_group(raft);
+
         let blank = data.dir.with_extension("blank");
         let begun = EpochData { state, enrollment: &enrollment, recovered };
         replace_data(config, &data.dir, &blank, |log, store| begun.write(config, log, store))?;
@@ -375,27 +386,33 @@ fn replace_data(
     if kept.exists() {
         return Err(RecoveryError::ArchiveExists { path: kept.to_owned() });
     }
+
     let unfinished = dir.with_extension("unfinished");
     let failed = |source| RecoveryError::Write { path: unfinished.clone(), source };
     ignore_missing(fs::remove_dir_all(&unfinished)).map_err(failed)?;
     make_dir(&unfinished, 0o700).map_err(RecoveryError::Open)?;
+
     // Both stay locked until the swap is complete, so that no agent opens the data meanwhile.
     let (mut log, _) = Wal::open(&unfinished.join(data::WAL)).map_err(RecoveryError::WriteWal)?;
     let mut store = Store::create(&unfinished.join(data::STORE)).map_err(RecoveryError::WriteStore)?;
     fill(&mut log, &mut store)?;
     durable::sync_directory(&unfinished).map_err(failed)?;
+
     // Move the new data to the archive's path, so that a single exchange completes the swap.
     fs::rename(&unfinished, kept).map_err(failed)?;
-    let exchange = || {
-        durable::sync_directory(&config.node.data_dir)?;
-        Ok(rustix::fs::renameat_with(CWD, kept, CWD, dir, RenameFlags::EXCHANGE)?)
-    };
-    if let Err(source) = exchange() {
+    if let Err(source) = exchange(&config.node.data_dir, kept, dir) {
         // A leftover directory would block the next attempt.
         let _ = fs::remove_dir_all(kept);
         return Err(RecoveryError::Exchange { path: kept.to_owned(), source });
     }
     durable::sync_directory(&config.node.data_dir).map_err(failed)
+}
+
+/// Syncs `parent`, and then atomically exchanges two of its directories.
+fn exchange(parent: &Path, first: &Path, second: &Path) -> io::Result<()> {
+    durable::sync_directory(parent)?;
+    rustix::fs::renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE)?;
+    Ok(())
 }
 
 /// Returns the archive directory for the data of a past epoch.

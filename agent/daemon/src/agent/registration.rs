@@ -1,6 +1,7 @@
 //! Registers this host with the cluster: before the reconciler starts, and again whenever the host changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +17,12 @@ use blixard_host::shared_storage::monitor;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
 use blixard_model::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory};
-use blixard_model::fence::{SUSPENSION_SINCE, SuspensionPolicy};
-use blixard_model::types::{Hash, Level, Need};
+use blixard_model::fence::SUSPENSION_SINCE;
+use blixard_model::migration::HostCpu;
+use blixard_model::network::Directory;
+use blixard_model::types::{Hash, Level, Need, SecretIds};
 use blixard_model::{migration, replication};
+use blixard_proto::api::Problem;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -29,7 +33,9 @@ use super::peer_store::has_departed;
 use super::role::{HostContext, LeaseLink};
 use super::{AgentError, runner_inventory, uplinks};
 use crate::api::PortStatus;
+use crate::config::Config;
 use crate::reconciler::lease::HeldLease;
+use crate::reconciler::liveness::LivenessRestarts;
 use crate::reconciler::pulse::Pulse;
 use crate::reconciler::reboot::Reboot;
 use crate::reconciler::relay::RelayLink;
@@ -44,167 +50,353 @@ const FENCE_RESETS_SINCE: Level = Level(7);
 /// How often the agent checks whether the host's addresses or the condition of its disk have changed.
 const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Starts the monitors and reports of this host, and a task that registers the host and then reconciles its units.
 pub fn start_reconciler<U: Units, F>(
-    HostContext { config, secrets, api, notifier, manifest_problems, lease_thread, .. }: &HostContext<U, F>,
+    host: &HostContext<U, F>,
     handle: &Handle,
     units: Arc<U>,
-    LeaseLink { held, registered }: LeaseLink,
+    lease: LeaseLink,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), AgentError> {
+    let HostContext { config, api, .. } = host;
+    let run_dir = RunDir::new(&config.node.run_dir);
+
+    let offered = detect_offer(config)?;
+    let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
+    api.set_boot(boot);
+    let cpu = inventory::cpu();
+
+    let monitors = Monitors::start(host, handle, &units, &lease, offered.resources.memory_mib, tasks);
+    let liveness = LivenessRestarts::new(config.name().clone());
+    let problems = vec![
+        liveness.problems(),
+        monitors.runner_problems,
+        host.notifier.problems(),
+        monitors.network_problems,
+        monitors.uplink_problems,
+        host.manifest_problems.subscribe(),
+    ];
+
+    let pulse = Pulse::default();
+    let report = host_report::observe(handle, &units, config, api, problems, tasks);
+    tasks.spawn_on(report.send(pulse.clone()), host.lease_thread.runtime());
+    tasks.spawn(usage::record(handle.clone(), config.clone()));
+    tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
+
+    let parts = reconciler::Parts {
+        held: lease.held,
+        // The actual order is read from the state once the host has registered.
+        order: StartOrder::default(),
+        has_departed: has_departed(config.name(), api),
+        forced_stops: api.forced_stops().clone(),
+        liveness,
+        relay: RelayLink::new(handle.clone(), run_dir.clone(), VolumeDir::new(&config.node.data_dir), boot),
+        reboot: Reboot::new(JobDir::new(&run_dir)),
+        directory: monitors.directory,
+        pulse,
+    };
+    let registrar = Registrar {
+        handle: handle.clone(),
+        config: config.clone(),
+        run_dir,
+        secrets: host.secrets.as_ref().map(Secrets::ids),
+        boot,
+        offered,
+        cpu,
+        sources: monitors.sources,
+    };
+    tasks.spawn(register_and_reconcile(registrar, lease.registered, units, parts));
+    Ok(())
+}
+
+/// Returns the resources, hypervisors and labels that this host offers, from its machine and its configuration.
+fn detect_offer(config: &Config) -> Result<NodeInfo, AgentError> {
     let machine = inventory::machine(&config.node.data_dir).map_err(AgentError::Inventory)?;
-    let offered = NodeInfo {
+    Ok(NodeInfo {
         kvm: machine.kvm,
         hypervisors: config.resources.hypervisors.clone().unwrap_or_else(|| machine.hypervisors.into_iter().collect()),
         labels: config.node.labels.clone(),
         ..NodeInfo::new(config.allocatable(machine.resources), &machine.system)
-    };
-    let own = handle.clone();
-    let address = config.advertised().address;
-    let role = config.role();
-    let secrets = secrets.as_ref().map(Secrets::ids);
-    let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
-    api.set_boot(boot);
-    let relay_address = config.relay_address();
-    let cpu = inventory::cpu();
-    let relay =
-        RelayLink::new(handle.clone(), RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir), boot);
-    let ports = api.ports().subscribe();
-    let node = handle.node();
-    let fences = held.clone();
-    let served = ports.clone();
-    let account = config.vm_account();
-    let has_watchdog = config.fence.watchdog.is_some();
-    let overcommit = config.resources.overcommit();
-    let run_dir = RunDir::new(&config.node.run_dir);
-    let reboot = Reboot::new(JobDir::new(&run_dir));
-    let watched = RunDir::new(&config.node.run_dir);
-    let (results, readable) = watch::channel(Readable::new());
-    tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
-    let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
-    let (runner_problems, missing_runners) = watch::channel(Vec::new());
-    let (inventory, runners) = watch::channel(None);
-    let (withheld_mib, huge_pages) = watch::channel(withheld_at_start_mib(handle, offered.resources.memory_mib));
-    let detects_memory = config.resources.memory_mib.is_none();
-    let outputs = runner_inventory::Outputs { inventory, problems: runner_problems, withheld_mib };
-    tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(&units), api.clone(), outputs));
-    let network::Outputs { facts: network, problems: network_problems, directory } =
-        network::spawn(handle.clone(), config.name().clone(), run_dir.clone(), registered.subscribe(), tasks);
-    let (carriers, unplugged) = watch::channel(uplinks::Unplugged::new());
-    let (of_uplinks, uplink_problems) = watch::channel(Vec::new());
-    tasks.spawn(uplinks::monitor(handle.clone(), config.clone(), carriers, of_uplinks));
-    let default_bridge = config.vms.bridge.clone();
-    let mut sources = Sources {
-        unplugged: unplugged.clone(),
-        network: network.clone(),
-        held: held.clone(),
-        ports,
-        readable: readable.clone(),
-        runners: runners.clone(),
-        huge_pages: huge_pages.clone(),
-    };
-    let problems = vec![
-        liveness.problems(),
-        missing_runners,
-        notifier.problems(),
-        network_problems,
-        uplink_problems,
-        manifest_problems.subscribe(),
-    ];
-    let pulse = Pulse::default();
-    let report = host_report::observe(handle, &units, config, api, problems, tasks);
-    tasks.spawn_on(report.send(pulse.clone()), lease_thread.runtime());
-    tasks.spawn(usage::record(handle.clone(), config.clone()));
-    tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
-    let checked = readable.clone();
-    let has_departed = has_departed(config.name(), api);
-    // Builds the registration from the host's state at the time of the call.
-    let registration = move || {
-        let HeldLease { no_fence, fence, policy, .. } = fences.borrow().clone();
-        let understands = own.registered_level();
-        let mut has = file_access::met(&own, &checked.borrow(), &run_dir, has_watchdog && fence >= FENCE_RESETS_SINCE);
-        let network = network.borrow().clone();
-        has.extend(network.met_needs().filter(|_| understands >= blixard_model::network::SINCE));
-        let storage_ids = identify_storage(&own, &run_dir, &mut has);
-        let fence = NodeInfo::fence_at(understands, fence);
-        let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
-        let addresses = NodeInfo::addresses_at(understands, host_addresses::read(&run_dir));
-        let relay = (understands >= replication::SINCE).then(|| relay_address.clone());
-        let cpu = cpu.clone().filter(|_| understands >= migration::SINCE);
-        let mut info = NodeInfo {
-            no_fence,
-            fence,
-            capabilities: has,
-            port_faults,
-            addresses,
-            relay,
-            cpu,
-            storage_ids,
-            suspension: if understands >= SUSPENSION_SINCE { policy } else { SuspensionPolicy::default() },
-            runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
-            tunnel: network.tunnel().filter(|_| understands >= blixard_model::network::SINCE),
-            services: network.services.filter(|_| understands >= blixard_model::network::SINCE),
-            firewalls: network.firewalls.filter(|_| understands >= blixard_model::network::SINCE),
-            ..offered.clone()
-        };
-        if understands >= blixard_model::network::SINCE {
-            uplinks::register(&mut info, default_bridge.as_deref(), &unplugged.borrow());
-        }
-        // Any registered fence makes failover automatic, and the hosts without one could then run no such VM.
-        if info.resources.cpus == 0 && matches!(own.read(|state, _| state.has_fence_for_vms()), Ok(false)) {
-            info.no_fence.get_or_insert_with(|| "it is a witness, and no host that runs VMs has a fence".to_owned());
-        }
-        if detects_memory {
-            info.resources.memory_mib = info.resources.memory_mib.saturating_sub(*huge_pages.borrow());
-        }
-        let disk = FileSystems::read(&run_dir).root;
-        if disk.is_failed() {
-            info.resources.disk_mib = 0;
-        }
-        info.is_disk_full = disk == Condition::Full && understands >= INVENTORY_SINCE;
-        let info = overcommit.apply(understands, info);
-        Command::RegisterNode { node, address: address.clone(), understands, role, info, secrets, boot }
-    };
-    let own = handle.clone();
-    let holds = held.clone();
-    let forced_stops = api.forced_stops().clone();
+    })
+}
+
+/// Registers this host and sets `registered`. Then reconciles its units, and keeps its registration current.
+async fn register_and_reconcile<U: Units>(
+    mut registrar: Registrar,
+    registered: watch::Sender<bool>,
+    units: Arc<U>,
+    mut parts: reconciler::Parts,
+) {
+    let handle = registrar.handle.clone();
+
+    // Register before arming the fence: by then, a command about the previous boot is applied or rejected.
+    let accepted = registrar.register().await;
+    parts.order = handle.read(|state, _| StartOrder::new(state, handle.node())).unwrap_or_default();
+    registered.send_replace(true);
+
     let failed_disks = reconciler::failed_disks::run(
         handle.clone(),
         Arc::clone(&units),
-        RunDir::new(&config.node.run_dir),
-        VolumeDir::new(&config.node.data_dir),
-        forced_stops.clone(),
+        registrar.run_dir.clone(),
+        VolumeDir::new(&registrar.config.node.data_dir),
+        parts.forced_stops.clone(),
     );
-    tasks.spawn(async move {
-        // Register before arming the fence: by then, a command about the previous boot is applied or rejected.
-        let mut accepted = reconciler::register(&own, &registration).await;
-        let order = own.read(|state, _| StartOrder::new(state, node)).unwrap_or_default();
-        registered.send_replace(true);
-        let again = async {
-            while next_registration(&own, &mut sources, &watched, &registration, &accepted).await {
-                accepted = reconciler::register(&own, &registration).await;
+    let registering = registrar.keep_current(accepted);
+    #[cfg(feature = "next-level")]
+    let registering = async { tokio::join!(registering, reconciler::upgrade_probe::run(&handle)) };
+    tokio::join!(
+        reconciler::saved_files::upload_periodically(handle.clone(), Arc::clone(&units)),
+        reconciler::run(handle.clone(), units, parts),
+        failed_disks,
+        registering
+    );
+}
+
+/// The parts of a registration that other tasks keep up to date.
+struct Sources {
+    unplugged: watch::Receiver<uplinks::Unplugged>,
+    network: watch::Receiver<network::Facts>,
+    held: watch::Receiver<HeldLease>,
+    ports: watch::Receiver<PortStatus>,
+    readable: watch::Receiver<Readable>,
+    runners: watch::Receiver<Option<RunnerInventory>>,
+    /// The memory in huge pages that is not offered to VMs.
+    withheld_mib: watch::Receiver<u64>,
+}
+
+/// The outputs of the tasks that watch this host's files, runners, networks and uplinks.
+struct Monitors {
+    sources: Sources,
+    directory: watch::Receiver<Directory>,
+    runner_problems: watch::Receiver<Vec<Problem>>,
+    network_problems: watch::Receiver<Vec<Problem>>,
+    uplink_problems: watch::Receiver<Vec<Problem>>,
+}
+
+impl Monitors {
+    /// Spawns the tasks. `memory_mib` is this host's allocatable memory, including its huge pages.
+    fn start<U: Units, F>(
+        HostContext { config, api, .. }: &HostContext<U, F>,
+        handle: &Handle,
+        units: &Arc<U>,
+        lease: &LeaseLink,
+        memory_mib: u64,
+        tasks: &mut JoinSet<()>,
+    ) -> Self {
+        let ports = api.ports().subscribe();
+
+        let (readable_sender, readable) = watch::channel(Readable::new());
+        let account = config.vm_account();
+        tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, readable_sender));
+
+        let outputs = runner_inventory::Outputs {
+            inventory: watch::Sender::new(None),
+            problems: watch::Sender::new(Vec::new()),
+            withheld_mib: watch::Sender::new(withheld_at_start_mib(handle, memory_mib)),
+        };
+        let runners = outputs.inventory.subscribe();
+        let runner_problems = outputs.problems.subscribe();
+        let withheld_mib = outputs.withheld_mib.subscribe();
+        tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(units), api.clone(), outputs));
+
+        let run_dir = RunDir::new(&config.node.run_dir);
+        let network::Outputs { facts: network, problems: network_problems, directory } =
+            network::spawn(handle.clone(), config.name().clone(), run_dir, lease.registered.subscribe(), tasks);
+
+        let (unplugged_sender, unplugged) = watch::channel(uplinks::Unplugged::new());
+        let (problem_sender, uplink_problems) = watch::channel(Vec::new());
+        tasks.spawn(uplinks::monitor(handle.clone(), config.clone(), unplugged_sender, problem_sender));
+
+        let sources = Sources { unplugged, network, held: lease.held.clone(), ports, readable, runners, withheld_mib };
+        Self { sources, directory, runner_problems, network_problems, uplink_problems }
+    }
+}
+
+/// Builds and proposes this host's registrations.
+struct Registrar {
+    handle: Handle,
+    config: Config,
+    run_dir: RunDir,
+    secrets: Option<SecretIds>,
+    boot: Hash,
+    /// The part of a registration that does not change while the agent runs.
+    offered: NodeInfo,
+    cpu: Option<HostCpu>,
+    sources: Sources,
+}
+
+impl Registrar {
+    /// Registers this host, retrying until the cluster accepts it. Returns the accepted command.
+    async fn register(&self) -> Command {
+        reconciler::register(&self.handle, || self.command()).await
+    }
+
+    /// Registers this host again after each change, until the node stops.
+    async fn keep_current(&mut self, mut accepted: Command) {
+        while self.wait_for_change(&accepted).await {
+            accepted = self.register().await;
+        }
+    }
+
+    /// Builds the registration from the host's state at the time of the call.
+    fn command(&self) -> Command {
+        let lease = self.sources.held.borrow().clone();
+        let level = self.handle.registered_level();
+
+        let mut info = self.describe_host(&lease, level);
+        if level >= blixard_model::network::SINCE {
+            self.add_networks(&mut info);
+        }
+        self.withhold_witness_fence(&mut info);
+        self.withhold_unusable_resources(&mut info, level);
+
+        Command::RegisterNode {
+            node: self.handle.node(),
+            address: self.config.advertised().address,
+            understands: level,
+            role: self.config.role(),
+            info: self.config.resources.overcommit().apply(level, info),
+            secrets: self.secrets,
+            boot: self.boot,
+        }
+    }
+
+    /// Returns what this host offers, with those of its current facts that a cluster at `level` knows.
+    fn describe_host(&self, lease: &HeldLease, level: Level) -> NodeInfo {
+        let Self { handle, config, run_dir, sources, .. } = self;
+
+        let can_reset = config.fence.watchdog.is_some() && lease.fence >= FENCE_RESETS_SINCE;
+        let mut capabilities = file_access::met(handle, &sources.readable.borrow(), run_dir, can_reset);
+        let storage_ids = identify_storage(handle, run_dir, &mut capabilities);
+        let port_faults = sources.ports.borrow().faults.values().cloned().collect();
+        let mut info = NodeInfo {
+            no_fence: lease.no_fence.clone(),
+            fence: NodeInfo::fence_at(level, lease.fence),
+            capabilities,
+            storage_ids,
+            port_faults: NodeInfo::port_faults_at(level, port_faults),
+            addresses: NodeInfo::addresses_at(level, host_addresses::read(run_dir)),
+            ..self.offered.clone()
+        };
+
+        if level >= replication::SINCE {
+            info.relay = Some(config.relay_address());
+        }
+        if level >= migration::SINCE {
+            info.cpu.clone_from(&self.cpu);
+        }
+        if level >= SUSPENSION_SINCE {
+            info.suspension = lease.policy;
+        }
+        if level >= INVENTORY_SINCE {
+            info.runners = sources.runners.borrow().clone().map(Box::new);
+        }
+        info
+    }
+
+    /// Adds the state of this host's private networks, services, firewalls and uplinks.
+    fn add_networks(&self, info: &mut NodeInfo) {
+        let network = self.sources.network.borrow().clone();
+        info.capabilities.extend(network.met_needs());
+        info.tunnel = network.tunnel();
+        info.services = network.services;
+        info.firewalls = network.firewalls;
+
+        uplinks::register(info, self.config.vms.bridge.as_deref(), &self.sources.unplugged.borrow());
+    }
+
+    /// Hides the fence of a witness until a host that runs VMs has one.
+    ///
+    /// Any registered fence makes failover automatic, and the hosts without one could then run no such VM.
+    fn withhold_witness_fence(&self, info: &mut NodeInfo) {
+        let is_witness = info.resources.cpus == 0;
+        if is_witness && matches!(self.handle.read(|state, _| state.has_fence_for_vms()), Ok(false)) {
+            info.no_fence.get_or_insert_with(|| "it is a witness, and no host that runs VMs has a fence".to_owned());
+        }
+    }
+
+    /// Removes the huge pages that no VM can use and the space of a failed disk, and marks a full disk.
+    fn withhold_unusable_resources(&self, info: &mut NodeInfo, level: Level) {
+        let is_memory_detected = self.config.resources.memory_mib.is_none();
+        if is_memory_detected {
+            info.resources.memory_mib = info.resources.memory_mib.saturating_sub(*self.sources.withheld_mib.borrow());
+        }
+
+        let disk = FileSystems::read(&self.run_dir).root;
+        if disk.is_failed() {
+            info.resources.disk_mib = 0;
+        }
+        info.is_disk_full = disk == Condition::Full && level >= INVENTORY_SINCE;
+    }
+
+    /// Waits until this host has changed and must register again. Returns false if the node has stopped.
+    async fn wait_for_change(&mut self, accepted: &Command) -> bool {
+        let mut revisions = self.handle.changes();
+        let is_witness = matches!(accepted, Command::RegisterNode { info, .. } if info.resources.cpus == 0);
+
+        loop {
+            self.sources.held.mark_unchanged();
+            self.sources.ports.mark_unchanged();
+            self.sources.readable.mark_unchanged();
+            self.sources.runners.mark_unchanged();
+            revisions.mark_unchanged();
+            let facts = PolledFacts::read(&self.run_dir);
+            if self.command() != *accepted {
+                return true;
             }
-        };
-        #[cfg(feature = "next-level")]
-        let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
-        let shared = reconciler::Parts {
-            held: holds,
-            order,
-            has_departed,
-            forced_stops,
-            liveness,
-            relay,
-            reboot,
-            directory,
-            pulse,
-        };
-        tokio::join!(
-            reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
-            reconciler::run(own.clone(), units, shared),
-            failed_disks,
-            again
-        );
-    });
-    Ok(())
+
+            // Once registered at its newest level, the agent need not watch the cluster's level.
+            let may_rise = self.handle.registered_level() < self.handle.supported_level();
+            let Ok(needs) = self.handle.read(|state, _| state.needs().clone()) else { return false };
+
+            let sources = &mut self.sources;
+            let changed = tokio::select! {
+                changed = sources.held.changed() => changed,
+                changed = sources.network.changed() => changed,
+                changed = sources.unplugged.changed() => changed,
+                changed = sources.ports.changed() => changed,
+                changed = sources.readable.changed() => changed,
+                changed = sources.runners.changed() => changed,
+                changed = sources.withheld_mib.changed() => changed,
+                changed = revisions.changed(), if may_rise => changed,
+                () = wait_for_other_needs(&self.handle, &needs) => Ok(()),
+                () = facts.wait_until_outdated(&self.run_dir) => Ok(()),
+                () = tokio::time::sleep(NEEDS_CHECK_INTERVAL), if is_witness || !needs.is_empty() => Ok(()),
+            };
+            if changed.is_err() {
+                return false;
+            }
+        }
+    }
+}
+
+/// The parts of a registration that must be polled, because no task announces their changes.
+#[derive(PartialEq, Eq)]
+struct PolledFacts {
+    addresses: BTreeSet<IpAddr>,
+    disk: Condition,
+}
+
+impl PolledFacts {
+    fn read(run_dir: &RunDir) -> Self {
+        Self { addresses: host_addresses::read(run_dir), disk: FileSystems::read(run_dir).root }
+    }
+
+    async fn wait_until_outdated(&self, run_dir: &RunDir) {
+        while Self::read(run_dir) == *self {
+            tokio::time::sleep(FACTS_INTERVAL).await;
+        }
+    }
+}
+
+/// Waits until the needs of the cluster's VMs differ from `known`, or the node stops.
+async fn wait_for_other_needs(handle: &Handle, known: &BTreeSet<Need>) {
+    let mut revisions = handle.changes();
+    while handle.read(|state, _| state.needs() == known).unwrap_or(false) {
+        if revisions.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Returns the identities of the shared storage among the needs `met`, and removes the mounts that have a wrong one.
@@ -221,67 +413,4 @@ fn identify_storage(own: &Handle, run_dir: &RunDir, met: &mut BTreeSet<Need>) ->
         expected.get(path).is_none_or(|expected| *expected == id)
     });
     found
-}
-
-/// The parts of a registration that other tasks keep up to date.
-struct Sources {
-    unplugged: watch::Receiver<uplinks::Unplugged>,
-    network: watch::Receiver<network::Facts>,
-    held: watch::Receiver<HeldLease>,
-    ports: watch::Receiver<PortStatus>,
-    readable: watch::Receiver<Readable>,
-    runners: watch::Receiver<Option<RunnerInventory>>,
-    huge_pages: watch::Receiver<u64>,
-}
-
-/// Waits until this host has changed and must register again. Returns false if the node has stopped.
-async fn next_registration(
-    own: &Handle,
-    Sources { unplugged, network, held, ports, readable, runners, huge_pages }: &mut Sources,
-    run_dir: &RunDir,
-    registration: impl Fn() -> Command,
-    accepted: &Command,
-) -> bool {
-    let mut revisions = own.changes();
-    let is_witness = matches!(accepted, Command::RegisterNode { info, .. } if info.resources.cpus == 0);
-    loop {
-        held.mark_unchanged();
-        ports.mark_unchanged();
-        readable.mark_unchanged();
-        runners.mark_unchanged();
-        revisions.mark_unchanged();
-        let read_facts = || (host_addresses::read(run_dir), FileSystems::read(run_dir).root);
-        let facts = read_facts();
-        let other_facts = async {
-            while read_facts() == facts {
-                tokio::time::sleep(FACTS_INTERVAL).await;
-            }
-        };
-        if registration() != *accepted {
-            return true;
-        }
-        // Once registered at its newest level, the agent need not watch the cluster's level.
-        let may_rise = own.registered_level() < own.supported_level();
-        let Ok(needs) = own.read(|state, _| state.needs().clone()) else { return false };
-        let other_needs = async {
-            let mut revisions = own.changes();
-            while own.read(|state, _| state.needs() == &needs).unwrap_or(false) && revisions.changed().await.is_ok() {}
-        };
-        let changed = tokio::select! {
-            changed = held.changed() => changed,
-            changed = network.changed() => changed,
-            changed = unplugged.changed() => changed,
-            changed = ports.changed() => changed,
-            changed = readable.changed() => changed,
-            changed = runners.changed() => changed,
-            changed = huge_pages.changed() => changed,
-            changed = revisions.changed(), if may_rise => changed,
-            () = other_needs => Ok(()),
-            () = other_facts => Ok(()),
-            () = tokio::time::sleep(NEEDS_CHECK_INTERVAL), if is_witness || !needs.is_empty() => Ok(()),
-        };
-        if changed.is_err() {
-            return false;
-        }
-    }
 }

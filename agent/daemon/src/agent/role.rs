@@ -235,28 +235,30 @@ where
         common: CommonParts,
     ) -> Result<ServerParts, AgentError> {
         let Data { dir, store, replica, .. } = data;
-        let Replica { wal: log, recovered, state } = replica.expect("a server's data includes a replica");
+        let Replica { wal, recovered, state } = replica.expect("a server's data includes a replica");
         if state.cluster().is_some() {
             common.directory.send_replace(Arc::new(server::directory_of(&state)));
         }
+
         let seed = u64::from_be_bytes(pki::random());
         let AgentOptions { election_ticks, check_ticks, .. } = self.options;
-        let level_ticks = server::ticks_of(self.config.cluster.raise_level_after_seconds);
         let settings = Settings { election_ticks, ..Settings::new(raft, seed) };
         let driver = Driver::new(settings, recovered).map_err(|source| AgentError::Resume { path: dir, source })?;
-        let founding = enrollment.bootstrap_command.clone().filter(|_| state.cluster().is_none());
-        let ahead = Prefetcher::new(Arc::new(PeerStore::new(self.config.name(), &self.api)));
+
+        let bootstrap = if state.cluster().is_none() { enrollment.bootstrap_command.clone() } else { None };
+        let level_raise_delay_ticks = server::ticks_of(self.config.cluster.raise_level_after_seconds);
+        let prefetcher = Prefetcher::new(Arc::new(PeerStore::new(self.config.name(), &self.api)));
         Ok(ServerParts {
             common,
             raft,
             driver,
-            wal: log,
+            wal,
             store,
             state,
-            bootstrap: founding,
+            bootstrap,
             consistency_check_ticks: check_ticks,
-            level_raise_delay_ticks: level_ticks,
-            prefetcher: ahead,
+            level_raise_delay_ticks,
+            prefetcher,
         })
     }
 
@@ -270,24 +272,27 @@ where
         if store.is_some() {
             self.stage.send_replace(Stage::Worker(handle.clone()));
         }
+
         let mut tasks = JoinSet::new();
         let mut offering = JoinSet::new();
-        let config = self.config.clone();
-        let connect = &self.connect;
         tasks.spawn(Arc::clone(&self.notifier).run(handle.clone(), self.api.clone()));
+
+        // The steps of the startup run within the loop, so that a stop or a failure can interrupt them.
+        let config = self.config.clone();
+        let initial_enrollment = enrollment.clone();
         let founded = handle.wait_for_cluster();
-        let connected = connect_units(self.units.clone(), connect, &config, &self.api);
-        let current = enrollment.clone();
-        let same_cluster = current.check_cluster(&config, self.secrets.as_ref());
+        let connected = connect_units(self.units.clone(), &self.connect, &config, &self.api);
+        let same_cluster = initial_enrollment.check_cluster(&config, self.secrets.as_ref());
         tokio::pin!(same_cluster, founded, connected);
-        let mut checked = false;
+        let mut is_cluster_checked = false;
         let mut is_member = false;
         let mut is_reconciling = false;
+
         let result = loop {
             tokio::select! {
                 result = &mut ended => break result.expect("the event loop reports its exit").map_err(AgentError::Node),
-                same = &mut same_cluster, if !checked => match same {
-                    Ok(()) => checked = true,
+                same = &mut same_cluster, if !is_cluster_checked => match same {
+                    Ok(()) => is_cluster_checked = true,
                     Err(error) => break stop(&handle, &mut ended).await.and(Err(AgentError::Enrollment(error))),
                 },
                 known = &mut founded, if !is_member => {
@@ -333,8 +338,10 @@ where
                 },
             }
         };
+
         tasks.shutdown().await;
         offering.shutdown().await;
+
         let servers = directories.borrow().servers_and(enrollment.identity.node);
         let end = result?;
         if end != LoopExit::Stopped {

@@ -49,54 +49,101 @@ pub struct Outputs {
 
 /// Runs until the agent stops.
 pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: Service, outputs: Outputs) {
-    let host = config.name();
     let omits_runners = config.manifest.as_ref().is_some_and(|manifest| manifest.store_paths.is_some());
-    let request = proto::ListGuestRunnersRequest { host: host.to_string(), omits_runners };
+    let request = proto::ListGuestRunnersRequest { host: config.name().to_string(), omits_runners };
     let mut api = api.client();
-    let mut retries = Retries::default();
-    let mut huge_pages = HugePages::default();
-    let mut images = Images::default();
-    let mut fetching = JoinSet::new();
+    let mut tracker = RunnerTracker {
+        config,
+        handle: handle.clone(),
+        units,
+        outputs,
+        huge_pages: HugePages::default(),
+        images: Images::default(),
+        retries: Retries::default(),
+        fetching: JoinSet::new(),
+    };
+
     loop {
         let Ok(digest) = handle.read(|state, _| state.runners_digest()) else { return };
         let level = handle.registered_level();
-        // Without a server, or with an older one, the roots and the inventory stay as they are.
-        let reply = api.list_guest_runners(request.clone()).await.map(tonic::Response::into_inner);
-        let mut is_settled = reply.as_ref().is_err_and(blixard_proto::compat::is_outdated_agent);
-        if let Ok(listing) = reply
-            && let Some(absent) = keep(units.as_ref(), &listing).await
-        {
-            let listed = (listing.digest.is_some() || digest.is_none()).then_some(&listing.runners[..]);
-            publish(&outputs.withheld_mib, huge_pages.withheld_mib(huge_page_pool_mib(), listed));
-            let missing = missing(&listing, &absent);
-            let due = retries.due(&missing, Instant::now());
-            if fetching.is_empty() && !due.is_empty() {
-                fetching.spawn(fetch(Arc::clone(&units), due));
-            }
-            let is_current = listing.digest.is_none() || listing.digest.map(RunnersDigest) == digest;
-            is_settled = is_current && (!fetching.is_empty() || missing.iter().all(|one| !one.is_unavailable));
-            let mut inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
-            if let Some(inventory) = inventory.as_mut().filter(|_| level >= IMAGE_DIGESTS_SINCE) {
-                inventory.images = images.digests(&listing.runners, &absent).await;
-            }
-            let mut problems = problems(host, &missing);
-            if let Some(bridge) = MissingBridge::find(&config, &handle, units.as_ref(), &listing) {
-                is_settled &= !bridge.is_needed;
-                problems.extend(bridge.is_needed.then(|| bridge.problem(host)));
-                if let Some(inventory) = &mut inventory {
-                    bridge.exclude_from(inventory);
-                }
-            }
-            publish(&outputs.inventory, Some(inventory.unwrap_or_default()));
-            publish(&outputs.problems, problems);
-        }
+        let is_settled = match api.list_guest_runners(request.clone()).await.map(tonic::Response::into_inner) {
+            Ok(listing) => tracker.update(&listing, digest, level).await,
+            // Without a server, or with an older one, the roots and the inventory stay as they are.
+            Err(status) => blixard_proto::compat::is_outdated_agent(&status),
+        };
+
         let earliest = Instant::now() + MIN_INTERVAL;
         tokio::select! {
             () = tokio::time::sleep(if is_settled { POLL_INTERVAL } else { FAST_POLL_INTERVAL }) => {}
             () = other_runners(&handle, digest, level) => {}
-            Some(tried) = fetching.join_next() => retries.record(tried.unwrap_or_default(), Instant::now()),
+            Some(tried) = tracker.fetching.join_next() => {
+                tracker.retries.record(tried.unwrap_or_default(), Instant::now());
+            }
         }
         tokio::time::sleep_until(earliest.into()).await;
+    }
+}
+
+/// What the task keeps from one listing to the next.
+struct RunnerTracker<U> {
+    config: Config,
+    handle: Handle,
+    units: Arc<U>,
+    outputs: Outputs,
+    huge_pages: HugePages,
+    images: Images,
+    retries: Retries,
+    /// At most one task, which returns the runners that it has tried.
+    fetching: JoinSet<Vec<StorePath>>,
+}
+
+impl<U: Units> RunnerTracker<U> {
+    /// Keeps the listed runners, fetches the missing ones, and publishes the outputs. `digest` is from the local state.
+    ///
+    /// Returns whether the result is settled, so that the next listing can wait for the normal poll interval.
+    async fn update(
+        &mut self,
+        listing: &proto::ListGuestRunnersReply,
+        digest: Option<RunnersDigest>,
+        level: Level,
+    ) -> bool {
+        let Some(absent) = keep(self.units.as_ref(), listing).await else { return false };
+
+        let lists_runners = listing.digest.is_some() || digest.is_none();
+        let listed = if lists_runners { Some(&listing.runners[..]) } else { None };
+        publish(&self.outputs.withheld_mib, self.huge_pages.withheld_mib(huge_page_pool_mib(), listed));
+
+        let missing = missing(listing, &absent);
+        let due = self.retries.due(&missing, Instant::now());
+        if self.fetching.is_empty() && !due.is_empty() {
+            self.fetching.spawn(fetch(Arc::clone(&self.units), due));
+        }
+
+        let mut inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
+        if level >= IMAGE_DIGESTS_SINCE
+            && let Some(inventory) = &mut inventory
+        {
+            inventory.images = self.images.digests(&listing.runners, &absent).await;
+        }
+
+        let host = self.config.name();
+        let mut problems = problems(host, &missing);
+        let mut lacks_bridge = false;
+        if let Some(bridge) = MissingBridge::find(&self.config, &self.handle, self.units.as_ref(), listing) {
+            if bridge.is_needed {
+                lacks_bridge = true;
+                problems.push(bridge.problem(host));
+            }
+            if let Some(inventory) = &mut inventory {
+                bridge.exclude_from(inventory);
+            }
+        }
+        publish(&self.outputs.inventory, Some(inventory.unwrap_or_default()));
+        publish(&self.outputs.problems, problems);
+
+        let is_current = listing.digest.is_none() || listing.digest.map(RunnersDigest) == digest;
+        let awaits_runner = self.fetching.is_empty() && missing.iter().any(|one| one.is_unavailable);
+        is_current && !awaits_runner && !lacks_bridge
     }
 }
 

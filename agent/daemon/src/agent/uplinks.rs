@@ -46,22 +46,26 @@ pub async fn monitor(
 ) {
     let mut carriers = BTreeMap::<String, Carrier>::new();
     let mut macvtap_links = BTreeMap::<StorePath, Vec<String>>::new();
+
     while let Ok(Uses { bridges, links, runners }) = handle.read(|state, _| Uses::of(state, handle.node())) {
         macvtap_links.retain(|runner, _| runners.contains(runner));
         for runner in runners {
             macvtap_links.entry(runner).or_insert_with_key(read_macvtap_links);
         }
+
         // An interface that no VM uses here may be a spare port with the same name as another host's.
         let expected: BTreeSet<_> =
             bridges.iter().chain(&config.vms.bridge).chain(macvtap_links.values().flatten()).collect();
         let watched: BTreeSet<_> = expected.iter().copied().chain(&links).collect();
         carriers.retain(|link, _| watched.contains(link));
+
         let mut latest = Unplugged::new();
         for link in watched {
             let is_unplugged = devices::is_unplugged(link);
             let carrier = carriers.entry(link.clone()).or_insert(Carrier { is_unplugged, contrary_readings: 0 });
             latest.insert(link.clone(), carrier.record(is_unplugged));
         }
+
         let found = expected.into_iter().filter(|link| latest[*link]).map(|link| problem(config.name(), link));
         problems.send_if_modified(|known| std::mem::replace(known, found.collect()) != *known);
         unplugged.send_if_modified(|known| std::mem::replace(known, latest) != *known);

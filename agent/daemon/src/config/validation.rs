@@ -51,9 +51,11 @@ impl Config {
                 ));
             }
         }
+
         if let Some(reason) = self.credential_error() {
             return Err(Fault::new(span, "cluster", reason.to_owned()));
         }
+
         match (self.listed(), &self.node.address) {
             (None, None) => {
                 let reason = format!(
@@ -72,11 +74,13 @@ impl Config {
             }
             _ => {}
         }
+
         if self.role() == NodeRole::Worker && servers.first().is_some_and(|first| first.name == *self.name()) {
             let reason =
                 format!("{} cannot be a worker: the first host in cluster.servers bootstraps the cluster", self.name());
             return Err(Fault::new(self.node.role.span().start, "node.role", reason));
         }
+
         if self.tasks.user.get_ref() == &self.vms.user {
             let reason = format!(
                 "{} also runs the VMs, so a task could send signals to them; hint: choose another user",
@@ -84,6 +88,7 @@ impl Config {
             );
             return Err(Fault::new(self.tasks.user.span().start, "tasks.user", reason));
         }
+
         self.validate_ports()
     }
 

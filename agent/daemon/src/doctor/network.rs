@@ -51,25 +51,32 @@ pub fn antispoofing(host: &Host, _: &Cluster) -> Vec<Verdict> {
 }
 
 pub fn private(Host { node, facts, .. }: &Host, _: &Cluster) -> Vec<Verdict> {
-    let networks = node.networks.iter().map(|proto::Attachment { network, addresses, .. }| match addresses.first() {
-        Some(address) => ok(format!("has the address {address} in the private network {network}")),
-        None => warning(
-            format!("has not set up the private network {network}, so it cannot run its VMs"),
-            "set services.blixard.tunnel.enable on the host, or see `blixard status`",
-        ),
-    });
-    let tunnels = node
-        .broken_tunnels
-        .iter()
-        .map(|peer| fault(format!("the tunnel to {peer} loses packets"), "see `blixard status`"));
-    let tables = facts.network.iter().filter(|_| !node.networks.is_empty()).flat_map(|found| &found.private_filters);
-    let filters = tables.map(|table| {
-        warning(
-            format!("table {table} drops packets by default, and has no rule for private networks"),
-            "accept the input and the forwarding of the interfaces bx-* there; Blixard filters them itself",
-        )
-    });
-    or_ok(networks.chain(tunnels).chain(filters), "no private network is declared")
+    let mut findings = Vec::new();
+    for proto::Attachment { network, addresses, .. } in &node.networks {
+        findings.push(match addresses.first() {
+            Some(address) => ok(format!("has the address {address} in the private network {network}")),
+            None => warning(
+                format!("has not set up the private network {network}, so it cannot run its VMs"),
+                "set services.blixard.tunnel.enable on the host, or see `blixard status`",
+            ),
+        });
+    }
+
+    for peer in &node.broken_tunnels {
+        findings.push(fault(format!("the tunnel to {peer} loses packets"), "see `blixard status`"));
+    }
+
+    if !node.networks.is_empty()
+        && let Some(network) = &facts.network
+    {
+        for table in &network.private_filters {
+            findings.push(warning(
+                format!("table {table} drops packets by default, and has no rule for private networks"),
+                "accept the input and the forwarding of the interfaces bx-* there; Blixard filters them itself",
+            ));
+        }
+    }
+    or_ok(findings.into_iter(), "no private network is declared")
 }
 
 pub fn macvtap(host: &Host, _: &Cluster) -> Vec<Verdict> {

@@ -54,29 +54,29 @@ pub async fn monitor<U: Units>(handle: Handle, units: Arc<U>, config: Config, ou
     let run_dir = RunDir::new(&config.node.run_dir);
     let root = VolumeDir::new(&config.node.data_dir).root().to_owned();
     let Ok(root) = tokio::task::spawn_blocking(move || mounts::resolve(&root)).await else { return };
-    let configured = configured_locations(&config);
+
+    let mut locator = Locator::new(&config, root);
     let mut measuring = BTreeMap::new();
+    let mut known_jobs = None;
     let file = config.node.data_dir.join(WARNINGS_FILE);
     let mut low = LowSpace::load(&file);
     let mut storing = DiskTask::new(MEASURE_TIMEOUT);
-    let mut known_jobs = None;
-    let mut listing = DiskTask::new(MEASURE_TIMEOUT);
-    let mut links = Vec::new();
+
     while let Ok(needs) = handle.read(|state, _| state.needs().clone()) {
-        let volume_dir = VolumeDir::new(&config.node.data_dir);
-        links = listing.run(|| tokio::task::spawn_blocking(move || linked_images(&volume_dir))).await.unwrap_or(links);
-        let known = configured.iter().chain(&links).cloned();
-        let locations: BTreeSet<_> = known.chain(mounted_locations(&root, needs)).collect();
-        measuring.retain(|location, _| locations.contains(location));
+        let locations = locator.locations(needs).await;
         let before = low.clone();
+        measuring.retain(|location, _| locations.contains(location));
         low.0.retain(|location, _| locations.contains(location));
+
         let jobs: Vec<_> = JobDir::new(&run_dir).all().into_iter().map(|job| (job.id, job.record.job.state)).collect();
         let may_have_backed_up = known_jobs.as_ref() != Some(&jobs);
         known_jobs = Some(jobs);
+
         for location in locations {
             let space = match location.content {
                 Content::SharedVolumes => shared_storage::monitor::space(&run_dir, &location.path),
-                // Polling would keep an automounted or sleeping target busy.
+                // Polling would keep an automounted or sleeping target busy, so it is measured only after a job, or
+                // while it is nearly full.
                 Content::Backups if !may_have_backed_up && !low.0.contains_key(&location) => None,
                 _ => {
                     let task = measuring.entry(location.clone()).or_insert_with(|| DiskTask::new(MEASURE_TIMEOUT));
@@ -87,6 +87,7 @@ pub async fn monitor<U: Units>(handle: Handle, units: Arc<U>, config: Config, ou
             };
             low.update(location, space);
         }
+
         output.send_replace(low.problems(config.name()));
         if low.0.keys().ne(before.0.keys()) {
             let warnings = low.clone();
@@ -94,6 +95,40 @@ pub async fn monitor<U: Units>(handle: Handle, units: Arc<U>, config: Config, ou
             storing.run(|| tokio::task::spawn_blocking(move || warnings.store(&file))).await;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Finds the locations to measure.
+struct Locator {
+    data_dir: PathBuf,
+    /// The resolved root of the volumes.
+    root: PathBuf,
+    configured: Vec<Location>,
+    /// The linked images from the last listing that has finished in time.
+    links: Vec<Location>,
+    listing: DiskTask<Vec<Location>>,
+}
+
+impl Locator {
+    fn new(config: &Config, root: PathBuf) -> Self {
+        Self {
+            data_dir: config.node.data_dir.clone(),
+            root,
+            configured: configured_locations(config),
+            links: Vec::new(),
+            listing: DiskTask::new(MEASURE_TIMEOUT),
+        }
+    }
+
+    /// Returns the configured locations, the linked images, and the mounts that VMs with these `needs` use.
+    async fn locations(&mut self, needs: BTreeSet<Need>) -> BTreeSet<Location> {
+        let volumes = VolumeDir::new(&self.data_dir);
+        if let Some(links) = self.listing.run(|| tokio::task::spawn_blocking(move || linked_images(&volumes))).await {
+            self.links = links;
+        }
+
+        let known = self.configured.iter().chain(&self.links).cloned();
+        known.chain(mounted_locations(&self.root, needs)).collect()
     }
 }
 

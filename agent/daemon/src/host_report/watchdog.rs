@@ -51,7 +51,11 @@ pub async fn monitor(handle: Handle, config: Config, output: watch::Sender<Vec<P
 /// Evaluates the identities of the active watchdogs. An operator who names a device accepts it, whatever its kind.
 fn of_armed_fence(host: &NodeName, settings: &Fence, active: &[String]) -> Option<Problem> {
     let is_chosen = settings.watchdog != Fence::default().watchdog && !active.is_empty();
-    let (flaw, fix) = watchdog_flaw(active).filter(|_| !is_chosen)?;
+    if is_chosen {
+        return None;
+    }
+
+    let (flaw, fix) = watchdog_flaw(active)?;
     Some(Problem::new(ProblemCode::WatchdogMissing, Subject::Host(host.as_str()), format!("on {host}, {flaw}"), fix))
 }
 

@@ -1,6 +1,6 @@
 //! Cluster-wide metrics, which only the leader exports. They mirror `blixard status`.
 
-use blixard_proto::api::{self as proto, Amount, Worker};
+use blixard_proto::api::{self as proto, Amount};
 use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::{Availability, SyncState, VolumeState};
 
@@ -35,23 +35,28 @@ impl ClusterMetrics {
             .add("blixard_cluster_feature_level", "Feature level of the cluster.", |cluster| {
                 number(cluster.feature_level)
             });
+
         scrape.rows(&status.services, |service| vec![("vm", service.vm.clone())]).add(
             "blixard_service_ready_replicas",
             "Number of replicas that get new connections of the service.",
             |service| number(service.ready.len()),
         );
+
         self.record_problems(scrape);
         self.record_hosts(scrape);
+        self.record_host_losses(scrape);
         self.record_vms(scrape);
+        self.record_backups(scrape);
         self.record_standbys(scrape);
-        self.record_migrations(scrape);
+        self.record_current_migrations(scrape);
+        self.record_last_migrations(scrape);
     }
 
     /// Records a sample for every code, so that a series exists before its first problem.
     fn record_problems(&self, scrape: &mut Scrape) {
         let problems = self.status.all_problems();
-        // Without a status, a count of zero would be false.
-        let codes = ProblemCode::ALL.iter().filter(|_| self.status.cluster.is_some());
+        // Without a status, the problems are unknown, so a count of zero would be false.
+        let codes = if self.status.cluster.is_some() { ProblemCode::ALL } else { &[] };
         scrape
             .rows(codes, |code| {
                 vec![("code", code.as_str().to_owned()), ("severity", code.severity().as_str().to_owned())]
@@ -64,9 +69,6 @@ impl ClusterMetrics {
     }
 
     fn record_hosts(&self, scrape: &mut Scrape) {
-        let amount = |node: &proto::Node, of: fn(&Worker) -> Option<Amount>| node.worker.as_ref().and_then(of);
-        let cpus = |node| amount(node, |worker| worker.cpus);
-        let memory = |node| amount(node, |worker| worker.memory_mib);
         scrape
             .rows(&self.status.nodes, |node| host_labels(&node.name))
             .add("blixard_host_up", "Whether the host is reachable.", |node| number(node.alive))
@@ -81,10 +83,14 @@ impl ClusterMetrics {
                 Some(number(node.worker.as_ref()?.cpus_before_overcommit()))
             })
             .add("blixard_host_cpus_free", "Unallocated vCPUs.", |node| Some(number(cpus(node)?.free)))
-            .add("blixard_host_memory_bytes", "Allocatable memory.", |node| Some(number(memory(node)?.total) * MIB))
+            .add("blixard_host_memory_bytes", "Allocatable memory.", |node| Some(number(memory_mib(node)?.total) * MIB))
             .add("blixard_host_memory_free_bytes", "Unallocated memory.", |node| {
-                Some(number(memory(node)?.free) * MIB)
+                Some(number(memory_mib(node)?.free) * MIB)
             });
+    }
+
+    /// Records what the loss of each host would do to the VMs.
+    fn record_host_losses(&self, scrape: &mut Scrape) {
         scrape
             .rows(&self.losses, |loss| host_labels(&loss.node))
             .add("blixard_host_loss_stranded_vms", "VMs with no eligible host if this host is lost.", |loss| {
@@ -95,15 +101,13 @@ impl ClusterMetrics {
                 "VMs that would wait for this host or an operator if it is lost.",
                 |loss| number(loss.waiting.len()),
             );
+
         let losses = self.status.survival.iter().flat_map(|survival| &survival.losses);
+        let outages = losses.flat_map(|loss| loss.outages.iter().map(move |outage| (&loss.node, outage)));
         scrape
-            .rows(
-                losses.flat_map(|loss| loss.outages.iter().map(move |outage| (&loss.node, outage))),
-                |(host, outage)| {
-                    [instance_labels(&outage.instance), host_labels(host), vec![("cause", outage.code.clone())]]
-                        .concat()
-                },
-            )
+            .rows(outages, |(host, outage)| {
+                [instance_labels(&outage.instance), host_labels(host), vec![("cause", outage.code.clone())]].concat()
+            })
             .add("blixard_vm_down_after_host_loss", "Whether the VM would stay down if this host were lost.", |_| 1.0);
     }
 
@@ -125,30 +129,33 @@ impl ClusterMetrics {
             );
     }
 
-    fn record_migrations(&self, scrape: &mut Scrape) {
-        let instances = || self.status.instances.iter();
-        let current = instances().filter_map(|vm| Some((&vm.name, vm.migration.as_ref()?)));
-        let progress = |(_, migration): &(_, &proto::Migration)| migration.progress.unwrap_or_default();
+    fn record_current_migrations(&self, scrape: &mut Scrape) {
+        let migrations = self.status.instances.iter().filter_map(|vm| Some((&vm.name, vm.migration.as_ref()?)));
         scrape
-            .rows(current, |(name, migration)| [instance_labels(name), host_labels(&migration.host)].concat())
-            .add("blixard_vm_migration_remaining_bytes", "Memory that the current pass has yet to send.", |row| {
-                number(progress(row).remaining_bytes)
+            .rows(migrations, |(name, migration)| [instance_labels(name), host_labels(&migration.host)].concat())
+            .add(
+                "blixard_vm_migration_remaining_bytes",
+                "Memory that the current pass has yet to send.",
+                |(_, migration)| number(migration.progress.unwrap_or_default().remaining_bytes),
+            )
+            .add(
+                "blixard_vm_migration_throttle_ratio",
+                "How much the guest's CPUs are slowed down.",
+                |(_, migration)| number(migration.progress.unwrap_or_default().throttle_percent) / 100.0,
+            );
+    }
+
+    fn record_last_migrations(&self, scrape: &mut Scrape) {
+        let migrations = self.status.instances.iter().filter_map(|vm| Some((&vm.name, vm.last_migration.as_ref()?)));
+        scrape
+            .rows(migrations, |(name, _)| instance_labels(name))
+            .add("blixard_vm_last_migration_failed", "Whether the last live migration has failed.", |(_, last)| {
+                number(!last.error.is_empty())
             })
-            .add("blixard_vm_migration_throttle_ratio", "How much the guest's CPUs are slowed down.", |row| {
-                number(progress(row).throttle_percent) / 100.0
-            });
-        let last = || instances().filter_map(|vm| Some((&vm.name, vm.last_migration.as_ref()?)));
-        scrape.rows(last(), |(name, _)| instance_labels(name)).add(
-            "blixard_vm_last_migration_failed",
-            "Whether the last live migration has failed.",
-            |(_, last)| number(!last.error.is_empty()),
-        );
-        scrape
-            .rows(last().filter_map(|(name, last)| Some((name, last.pause_ms?))), |(name, _)| instance_labels(name))
             .add(
                 "blixard_vm_last_migration_pause_seconds",
                 "How long the last live migration has paused the guest.",
-                |(_, pause_ms)| number(*pause_ms) / 1000.0,
+                |(_, last)| Some(number(last.pause_ms?) / 1000.0),
             );
     }
 
@@ -159,6 +166,7 @@ impl ClusterMetrics {
                 [instance_labels(&vm.name), host_labels(&vm.node), vec![("state", vm.state.clone())]].concat()
             })
             .add("blixard_vm_state", "State of the instance, as a label. Always 1.", |_| 1.0);
+
         scrape
             .rows(instances, |vm| instance_labels(&vm.name))
             .add("blixard_vm_down", "Whether the instance should be running but is not.", |vm| number(vm.is_down()))
@@ -173,20 +181,34 @@ impl ClusterMetrics {
             .add("blixard_vm_memory_promised_bytes", "Memory allocated to the instance.", |vm| {
                 number(vm.memory_mib) * MIB
             });
-        let seconds = |at: u64| (at > 0).then(|| number(at) / 1e3);
+    }
+
+    fn record_backups(&self, scrape: &mut Scrape) {
+        let used = self.volumes.iter().filter(|volumes| volumes.state() == Some(VolumeState::Used));
         scrape
-            .rows(self.volumes.iter().filter(|volumes| volumes.state() == Some(VolumeState::Used)), |volumes| {
-                [instance_labels(&volumes.instance), host_labels(&volumes.node)].concat()
-            })
+            .rows(used, |volumes| [instance_labels(&volumes.instance), host_labels(&volumes.node)].concat())
             .add("blixard_vm_backup_timestamp_seconds", "Time of the last backup.", |volumes| {
-                seconds(volumes.backed_up)
+                timestamp_seconds(volumes.backed_up)
             })
             .add(
                 "blixard_vm_backup_due_timestamp_seconds",
                 "Time after which the next backup is overdue.",
-                |volumes| seconds(volumes.backup_due),
+                |volumes| timestamp_seconds(volumes.backup_due),
             );
     }
+}
+
+fn cpus(node: &proto::Node) -> Option<Amount> {
+    node.worker.as_ref()?.cpus
+}
+
+fn memory_mib(node: &proto::Node) -> Option<Amount> {
+    node.worker.as_ref()?.memory_mib
+}
+
+/// Converts a timestamp in milliseconds. The API uses 0 for a missing time, which gets no sample.
+fn timestamp_seconds(at_ms: u64) -> Option<f64> {
+    if at_ms == 0 { None } else { Some(number(at_ms) / 1e3) }
 }
 
 /// Returns the number of healthy voters beyond a majority.

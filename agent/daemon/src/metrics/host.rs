@@ -16,6 +16,7 @@ pub fn agent(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>, is_com
         "Version of the agent, as a label. Always 1.",
         |()| 1.0,
     );
+
     scrape
         .rows([own], |_| host_labels(host))
         .add("blixard_agent_scrape_whole", "Whether this scrape is complete, with no metrics left out.", |_| {
@@ -27,6 +28,13 @@ pub fn agent(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>, is_com
         .add("blixard_agent_is_leader", "Whether the agent is the leader.", |own| {
             number(own.is_some_and(|own| own.is_leader))
         });
+
+    membership(scrape, host, own);
+    latency(scrape, host, own);
+}
+
+/// Adds the metrics that exist only while the host is a member.
+fn membership(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>) {
     scrape
         .rows(own, |_| host_labels(host))
         .add("blixard_agent_applied_index", "Index of the last Raft log entry that the server applied.", |own| {
@@ -42,7 +50,6 @@ pub fn agent(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>, is_com
             "Minimum remaining lease time in the last one to two hours.",
             |own| own.lease.map(|margin| margin.left.as_secs_f64()),
         );
-    latency(scrape, host, own);
 }
 
 fn latency(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>) {
@@ -64,7 +71,14 @@ fn latency(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>) {
     );
 }
 
+/// Adds the resource usage of the machine and of its instances.
 pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
+    machine_usage(scrape, host, usage);
+    pressure(scrape, host, usage);
+    instance_usage(scrape, host, &usage.instances);
+}
+
+fn machine_usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
     scrape
         .rows([usage], |_| host_labels(host))
         .add("blixard_machine_cpus", "Number of CPUs of the machine.", |usage| number(usage.cpus))
@@ -94,20 +108,30 @@ pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
         .add("blixard_machine_network_sent_bytes_total", "Bytes sent on the external links.", |usage| {
             number(usage.sent_bytes)
         });
+}
+
+/// Adds the time for which the machine and each instance have waited for CPU, memory and IO.
+fn pressure(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
     scrape.rows(stalls(&host_labels(host), usage.pressure), |(labels, _)| labels.clone()).add(
         "blixard_machine_pressure_seconds_total",
         "Time in which at least one task of the machine has waited for the resource.",
         |(_, seconds)| *seconds,
     );
-    let of_instance =
-        |vm: &proto::InstanceUse| stalls(&[instance_labels(&vm.instance), host_labels(host)].concat(), vm.pressure);
-    scrape.rows(usage.instances.iter().flat_map(of_instance), |(labels, _)| labels.clone()).add(
+
+    let instance_stalls = usage
+        .instances
+        .iter()
+        .flat_map(|vm| stalls(&[instance_labels(&vm.instance), host_labels(host)].concat(), vm.pressure));
+    scrape.rows(instance_stalls, |(labels, _)| labels.clone()).add(
         "blixard_vm_pressure_seconds_total",
         "Time in which at least one thread of the instance has waited for the resource.",
         |(_, seconds)| *seconds,
     );
+}
+
+fn instance_usage(scrape: &mut Scrape, host: &str, instances: &[proto::InstanceUse]) {
     scrape
-        .rows(&usage.instances, |vm| [instance_labels(&vm.instance), host_labels(host)].concat())
+        .rows(instances, |vm| [instance_labels(&vm.instance), host_labels(host)].concat())
         .add("blixard_vm_cpu_seconds_total", "CPU time used by the instance.", |vm| {
             vm.processor_ns.map(|ns| number(ns) / 1e9)
         })

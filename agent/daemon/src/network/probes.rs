@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use blixard_model::manifest::networks::MAX_MTU;
 use blixard_model::network::{Directory, Endpoint, PROBE_PORT, PathFault, PathMonitor, Peer, VXLAN_OVERHEAD};
-use blixard_model::types::NodeId;
+use blixard_model::types::{HostSlot, NodeId};
 use rustix::net::sockopt;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
@@ -29,30 +29,23 @@ pub async fn run(
     has_leader: impl Fn() -> bool,
     report: impl Fn(BTreeMap<NodeId, PathFault>),
 ) {
-    let registered = |(node, peer): (&NodeId, &Peer)| (*node, (peer.endpoint, PathMonitor::new(peer.fault)));
-    let mut paths: BTreeMap<NodeId, (Endpoint, PathMonitor)> =
-        directory.borrow().peers.iter().map(registered).collect();
+    let mut paths = Paths::registered_in(&directory.borrow());
     let mut socket: Option<UdpSocket> = None;
+
     loop {
-        let (own, mut peers) = {
-            let directory = directory.borrow_and_update();
-            (directory.slot.zip(directory.largest_mtu()), directory.peers.clone())
-        };
-        // A host that returns or has rebooted starts without a fault.
-        peers.retain(|_, peer| peer.is_alive);
-        paths.retain(|node, (endpoint, _)| peers.get(node).is_some_and(|peer| peer.endpoint == *endpoint));
-        let Some((slot, mtu)) = own else {
+        let Targets { slot, mtu, peers } = Targets::of(&directory.borrow_and_update());
+        paths.forget_departed(&peers);
+
+        let Some((slot, mtu)) = slot.zip(mtu) else {
             report(BTreeMap::new());
             if directory.changed().await.is_err() {
                 return;
             }
             continue;
         };
-        if socket
-            .as_ref()
-            .and_then(|socket| socket.local_addr().ok())
-            .is_none_or(|bound| bound.ip() != slot.tunnel_ip())
-        {
+
+        let bound = socket.as_ref().and_then(|socket| socket.local_addr().ok());
+        if bound.is_none_or(|bound| bound.ip() != slot.tunnel_ip()) {
             // This fails until the network service has created the tunnel, which reports its own faults.
             socket = UdpSocket::bind((slot.tunnel_ip(), PROBE_PORT)).await.ok();
         }
@@ -60,27 +53,90 @@ pub async fn run(
             tokio::time::sleep(ROUND).await;
             continue;
         };
+
+        let probes = paths.begin_round(&peers, mtu);
+        let replies = exchange(socket, &probes).await;
+        report(paths.end_round(&peers, mtu, &replies, &has_leader));
+    }
+}
+
+/// What the directory says about the next round.
+struct Targets {
+    /// This host's place in the tunnel.
+    slot: Option<HostSlot>,
+    /// The largest MTU of any network.
+    mtu: Option<u16>,
+    /// The other hosts that are alive.
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+impl Targets {
+    fn of(directory: &Directory) -> Self {
+        let mut peers = directory.peers.clone();
+        peers.retain(|_, peer| peer.is_alive);
+        Self { slot: directory.slot, mtu: directory.largest_mtu(), peers }
+    }
+}
+
+/// The path to each peer, with the endpoint that it leads to.
+struct Paths(BTreeMap<NodeId, (Endpoint, PathMonitor)>);
+
+impl Paths {
+    /// Continues with the faults that this host has registered.
+    fn registered_in(directory: &Directory) -> Self {
+        let paths = directory.peers.iter().map(|(node, peer)| (*node, (peer.endpoint, PathMonitor::new(peer.fault))));
+        Self(paths.collect())
+    }
+
+    /// Forgets the hosts that are gone or have a new endpoint, so that one that returns or reboots starts without a
+    /// fault.
+    fn forget_departed(&mut self, peers: &BTreeMap<NodeId, Peer>) {
+        self.0.retain(|node, (endpoint, _)| peers.get(node).is_some_and(|peer| peer.endpoint == *endpoint));
+    }
+
+    /// Adds the paths to new peers, and returns the address and the size of each probe to send.
+    fn begin_round(&mut self, peers: &BTreeMap<NodeId, Peer>, mtu: u16) -> Vec<(Ipv4Addr, u16)> {
         let mut probes = Vec::new();
-        for (node, peer) in &peers {
-            let (_, path) = paths.entry(*node).or_insert_with(|| (peer.endpoint, PathMonitor::default()));
+        for (node, peer) in peers {
+            let (_, path) = self.0.entry(*node).or_insert_with(|| (peer.endpoint, PathMonitor::default()));
             probes.extend(path.sizes(mtu).into_iter().map(|size| (peer.slot.tunnel_ip(), size)));
         }
-        let replies = exchange(socket, &probes).await;
-        let faults = paths.iter_mut().filter_map(|(node, (_, path))| {
+        probes
+    }
+
+    /// Records the largest reply of each peer, and returns the faults.
+    fn end_round(
+        &mut self,
+        peers: &BTreeMap<NodeId, Peer>,
+        mtu: u16,
+        replies: &BTreeMap<IpAddr, u16>,
+        has_leader: impl Fn() -> bool,
+    ) -> BTreeMap<NodeId, PathFault> {
+        let mut faults = BTreeMap::new();
+        for (node, (_, path)) in &mut self.0 {
+            let peer = &peers[node];
+            // Without a leader, a peer whose agent is down still counts as alive, so its silent rounds must not add up.
             if !has_leader() {
                 *path = PathMonitor::new(path.fault);
             }
-            path.record(mtu, replies.get(&peers[node].slot.tunnel_ip().into()).copied());
-            let fragmented = || route_mtu(&peers[node]).filter(|fits| *fits < mtu).map(PathFault::Fragmented);
-            Some((*node, path.fault.or_else(fragmented)?))
-        });
-        report(faults.collect());
+            path.record(mtu, replies.get(&IpAddr::V4(peer.slot.tunnel_ip())).copied());
+
+            if let Some(fault) = path.fault {
+                faults.insert(*node, fault);
+            } else if let Some(unfragmented_mtu) = route_mtu(peer)
+                && unfragmented_mtu < mtu
+            {
+                faults.insert(*node, PathFault::Fragmented(unfragmented_mtu));
+            }
+        }
+        faults
     }
 }
 
 /// Runs one round, and returns the largest reply of each host.
 async fn exchange(socket: &UdpSocket, probes: &[(Ipv4Addr, u16)]) -> BTreeMap<IpAddr, u16> {
     let mut replies = BTreeMap::new();
+
     let send = async {
         let request = vec![REQUEST; BUFFER_BYTES];
         for (host, size) in probes {
@@ -88,6 +144,7 @@ async fn exchange(socket: &UdpSocket, probes: &[(Ipv4Addr, u16)]) -> BTreeMap<Ip
             _ = socket.send_to(&request[..usize::from(*size) + EXTRA_BYTES], (*host, PROBE_PORT)).await;
         }
     };
+
     let receive = async {
         let mut buffer = vec![0; BUFFER_BYTES];
         while let Ok((bytes, from)) = socket.recv_from(&mut buffer).await {
@@ -99,6 +156,7 @@ async fn exchange(socket: &UdpSocket, probes: &[(Ipv4Addr, u16)]) -> BTreeMap<Ip
             }
         }
     };
+
     _ = tokio::time::timeout(ROUND, async { tokio::join!(send, receive, std::future::pending::<()>()) }).await;
     replies
 }

@@ -3,83 +3,105 @@
 use std::net::Ipv4Addr;
 
 use blixard_host::net::exchange::{
-    Attempt, Forgery, NOT_RUNNING, NetworkStatus, ProviderRoute, ServiceFault, Unenforceable, route_unit,
+    Forgery, NOT_RUNNING, NetworkStatus, ProviderRoute, ServiceFault, SpoofingAttempt, Unenforceable, route_unit,
 };
 use blixard_host::net::tap::NO_BRIDGE;
-use blixard_model::network::Directory;
-use blixard_model::types::{NodeName, VmName};
+use blixard_model::network::{Directory, Network};
+use blixard_model::types::{NetworkName, NodeName, VmName};
 use blixard_net::facts::{is_forwarding_off, lacks_ipv4_route, routes};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::boot_time;
 
+/// Returns the problems of this host's private networks, services and floating addresses, and of spoofing guests.
 pub fn of(host: &NodeName, status: &NetworkStatus, directory: &Directory) -> Vec<Problem> {
-    let networks = directory.networks.iter().filter_map(|(name, network)| {
-        let (message, hint) = match (status.network(name)?, &status.dns_error) {
-            (Err(cause), _) => (
-                format!("the private network {name} does not work on {host}: {cause}"),
-                format!("remove the cause; see `journalctl -u blixard-taps` on {host}"),
-            ),
-            (Ok(()), Some(cause)) => (
-                format!("the DNS and DHCP server of the private network {name} does not work on {host}: {cause}"),
-                format!("remove the cause; see `journalctl -u blixard-taps -u blixard-dns` on {host}"),
-            ),
-            (Ok(()), None) if network.settings.nat && is_forwarding_off(name) => (
-                format!("the private network {name} does not reach the outside from {host}: IPv4 forwarding is off"),
-                format!("run `sysctl net.ipv4.ip_forward=1` on {host}, and remove what has turned it off"),
-            ),
-            (Ok(()), None) => (
-                format!(
-                    "the private network {name} overlaps {} of {host}",
-                    routes::overlap(&routes::read(), network.settings.subnet)?
-                ),
-                format!("remove that route or its address, or change networks.{name}.private.subnet"),
-            ),
-        };
-        let problem = Problem::new(ProblemCode::NetworkUnavailable, Subject::Host(host.as_str()), message, hint);
-        Some(Problem { resource: name.to_string(), ..problem })
-    });
+    let mut problems = Vec::new();
+    for (name, network) in &directory.networks {
+        problems.extend(of_network(host, name, network, status));
+    }
+    problems.extend(without_route(host, directory));
+    if let Some(error) = &status.filter_error {
+        problems.push(of_spoofing_filter(host, error));
+    }
+
+    if status.is_expired(boot_time::now()) {
+        // The network service has stopped, which affects every service. What it last found is outdated.
+        let fault = ServiceFault::Failed(NOT_RUNNING.to_owned());
+        problems.extend(directory.services.by_vm.keys().map(|vm| of_service(host, vm, &fault)));
+    } else {
+        for vm in directory.services.by_vm.keys() {
+            problems.extend(status.service_faults.get(vm).map(|fault| of_service(host, vm, fault)));
+        }
+        problems.extend(of_floating_addresses(host, status));
+    }
+
+    // The attempts of a tap start with the most serious one, which is the only one reported.
     let mut forged: Vec<_> = status.attempts.iter().map(|attempt| of_attempt(attempt, directory)).collect();
-    // The attempts of a tap start with the most serious one.
     forged.dedup_by_key(|problem| problem.subject.clone());
-    let unfiltered = status.filter_error.iter().map(|error| {
-        Problem::new(
-            ProblemCode::AntiSpoofingFailed,
-            Subject::Host(host.as_str()),
-            format!("{host} cannot install its anti-spoofing rules, so a guest could take a host's address: {error}"),
-            format!("see `journalctl -u blixard-taps` on {host}"),
-        )
-    });
-    let stopped = status.is_expired(boot_time::now()).then(|| ServiceFault::Failed(NOT_RUNNING.to_owned()));
-    let services = directory
-        .services
-        .by_vm
-        .keys()
-        .filter_map(|vm| Some(of_service(host, vm, stopped.as_ref().or(status.service_faults.get(vm))?)));
-    let conflicts = status.address_conflicts.iter().filter(|_| stopped.is_none()).map(|(ip, mac)| {
+    problems.extend(forged);
+    problems
+}
+
+/// Returns the most serious problem of one private network.
+fn of_network(host: &NodeName, name: &NetworkName, network: &Network, status: &NetworkStatus) -> Option<Problem> {
+    let (message, hint) = match (status.network(name)?, &status.dns_error) {
+        (Err(cause), _) => (
+            format!("the private network {name} does not work on {host}: {cause}"),
+            format!("remove the cause; see `journalctl -u blixard-taps` on {host}"),
+        ),
+        (Ok(()), Some(cause)) => (
+            format!("the DNS and DHCP server of the private network {name} does not work on {host}: {cause}"),
+            format!("remove the cause; see `journalctl -u blixard-taps -u blixard-dns` on {host}"),
+        ),
+        (Ok(()), None) if network.settings.nat && is_forwarding_off(name) => (
+            format!("the private network {name} does not reach the outside from {host}: IPv4 forwarding is off"),
+            format!("run `sysctl net.ipv4.ip_forward=1` on {host}, and remove what has turned it off"),
+        ),
+        (Ok(()), None) => {
+            let routes = routes::read();
+            let overlap = routes::overlap(&routes, network.settings.subnet)?;
+            (
+                format!("the private network {name} overlaps {overlap} of {host}"),
+                format!("remove that route or its address, or change networks.{name}.private.subnet"),
+            )
+        }
+    };
+    let problem = Problem::new(ProblemCode::NetworkUnavailable, Subject::Host(host.as_str()), message, hint);
+    Some(Problem { resource: name.to_string(), ..problem })
+}
+
+fn of_spoofing_filter(host: &NodeName, error: &str) -> Problem {
+    Problem::new(
+        ProblemCode::AntiSpoofingFailed,
+        Subject::Host(host.as_str()),
+        format!("{host} cannot install its anti-spoofing rules, so a guest could take a host's address: {error}"),
+        format!("see `journalctl -u blixard-taps` on {host}"),
+    )
+}
+
+/// Returns the problems of the floating addresses that another machine uses, or that the provider does not route here.
+fn of_floating_addresses(host: &NodeName, status: &NetworkStatus) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (ip, mac) in &status.address_conflicts {
         let message =
             format!("another machine on the LAN of {host}, with the MAC address {mac}, uses the floating address {ip}");
         let hint = format!("give that machine another address and exclude {ip} from DHCP, or change service.publish");
         let problem = Problem::new(ProblemCode::ServiceDegraded, Subject::Host(host.as_str()), message, hint);
-        Problem { resource: ip.to_string(), ..problem }
-    });
-    let routes = status.provider_routes.iter().filter(|_| stopped.is_none());
-    let unrouted = routes.filter_map(|(ip, route)| of_provider_route(host, *ip, route));
-    let missing = status.missing_credentials.iter().filter(|_| stopped.is_none()).map(|(ip, path)| {
+        problems.push(Problem { resource: ip.to_string(), ..problem });
+    }
+
+    for (ip, path) in &status.missing_credentials {
         let message =
             format!("{host} cannot ask its provider for the floating address {ip}: {} does not exist", path.display());
         let hint = format!("create that file on {host}, or correct its services.blixard.providerAddresses");
         let problem = Problem::new(ProblemCode::ServiceDegraded, Subject::Host(host.as_str()), message, hint);
-        Problem { resource: path.display().to_string(), ..problem }
-    });
-    let of_addresses = conflicts.chain(missing).chain(unrouted);
-    networks
-        .chain(without_route(host, directory))
-        .chain(unfiltered)
-        .chain(services)
-        .chain(of_addresses)
-        .chain(forged)
-        .collect()
+        problems.push(Problem { resource: path.display().to_string(), ..problem });
+    }
+
+    for (ip, route) in &status.provider_routes {
+        problems.extend(of_provider_route(host, *ip, route));
+    }
+    problems
 }
 
 fn without_route(host: &NodeName, directory: &Directory) -> Option<Problem> {
@@ -160,7 +182,10 @@ fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
     }
 }
 
-fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, directory: &Directory) -> Problem {
+fn of_attempt(
+    SpoofingAttempt { instance, forgery, ip, lan, is_dropped, .. }: &SpoofingAttempt,
+    directory: &Directory,
+) -> Problem {
     let owner = directory
         .host_addresses
         .get(ip)
@@ -173,9 +198,11 @@ fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, 
     };
     let code =
         if *forgery == Forgery::HostAddress { ProblemCode::HostAddressClaimed } else { ProblemCode::SpoofingDetected };
+
     let correct = format!("correct the guest's network settings, and run `blixard vm restart {instance}`");
-    let hint = match lan.as_ref().filter(|_| *forgery != Forgery::HostAddress) {
+    let hint = match lan {
         None => correct,
+        Some(_) if *forgery == Forgery::HostAddress => correct,
         Some(_)
             if *forgery == Forgery::ForeignAddress
                 && !directory.host_addresses.contains_key(ip)
@@ -194,6 +221,7 @@ fn of_attempt(Attempt { instance, forgery, ip, lan, is_dropped, .. }: &Attempt, 
             format!("if that is its job, set vms.{}.router; otherwise {otherwise}", instance.vm)
         }
     };
+
     let message =
         format!("{instance} {action}; such packets are {}", if *is_dropped { "dropped" } else { "delivered" });
     Problem::new(code, Subject::Instance(&instance.to_string()), message, hint)

@@ -254,17 +254,20 @@ impl<'a> Situation<'a> {
     }
 
     fn host(&self, key: &Key) -> Option<&proto::Node> {
-        self.hosts.get(key.name.as_str()).copied().filter(|_| key.kind == "host")
+        if key.kind == "host" { self.hosts.get(key.name.as_str()).copied() } else { None }
     }
 
     fn instance(&self, key: &Key) -> Option<&proto::Instance> {
-        self.instances.get(key.name.as_str()).copied().filter(|_| key.kind == "instance")
+        if key.kind == "instance" { self.instances.get(key.name.as_str()).copied() } else { None }
     }
 
     fn urgency(&self, key: &Key, problem: &Problem) -> Urgency {
-        if let Some(host) = self.host(key).filter(|_| key.is(ProblemCode::HostUnreachable)) {
+        if key.is(ProblemCode::HostUnreachable)
+            && let Some(host) = self.host(key)
+        {
             return self.urgency_of_loss(host);
         }
+
         let instance = self.instance(key);
         let is_copying =
             instance.and_then(|instance| instance.standby.as_ref()).is_some_and(|copy| copy.progress.is_some());

@@ -194,29 +194,54 @@ pub struct Crashes {
 impl Crashes {
     /// Adds the crashes that are new since the last call.
     pub fn record(&mut self, exits: &Exits) {
-        let seen = std::mem::replace(&mut self.uncounted, exits.uncounted.values().map(|event| event.number).collect());
-        for (name, event) in exits.uncounted.iter().filter(|(_, event)| !seen.contains(&event.number)) {
+        // This goes first, because it needs the counts of the moved instances, which the next step forgets.
+        self.record_restarts_before_moves(&exits.uncounted);
+        self.record_restarts(&exits.instances);
+        self.record_failed_tasks(&exits.tasks);
+        self.is_tracking = true;
+    }
+
+    /// Adds the crashes that only events show, because a move has reset the instance's counts.
+    fn record_restarts_before_moves(&mut self, events: &RecentRestarts) {
+        let seen = std::mem::replace(&mut self.uncounted, events.values().map(|event| event.number).collect());
+        for (name, event) in events {
             let known = self.restarts.get(name).map_or(0, |counts| counts.restarts);
-            if event.times > known && is_failure(event.exit) {
+            if !seen.contains(&event.number) && event.times > known && is_failure(event.exit) {
                 self.add(Crash::of_instance(name, &event.host, event.exit, event.times - known));
             }
         }
-        self.restarts.retain(|name, _| exits.instances.contains_key(name));
-        for (name, placed) in &exits.instances {
-            let Some(restarts) = placed else { continue };
+    }
+
+    /// Adds the crashes of the instances whose restart counts have risen.
+    fn record_restarts(&mut self, instances: &BTreeMap<String, Option<Restarts>>) {
+        self.restarts.retain(|name, _| instances.contains_key(name));
+        for (name, restarts) in instances {
+            let Some(restarts) = restarts else { continue };
             let known = self.restarts.insert(name.clone(), restarts.counts).unwrap_or_default();
             let count = restarts.counts.exits_since(known);
-            if let Some(exit) = restarts.last_exit.filter(|exit| count > 0 && is_failure(*exit)) {
+            if count > 0
+                && let Some(exit) = restarts.last_exit
+                && is_failure(exit)
+            {
                 self.add(Crash::of_instance(name, &restarts.host, exit, count));
             }
         }
-        let known = std::mem::replace(&mut self.failed_tasks, exits.tasks.keys().copied().collect());
-        // The removal of a task from a full list uncovers an older failure.
-        let oldest = known.first().copied().filter(|_| known.len() == MAX_TASKS).unwrap_or_default();
-        for (_, failure) in exits.tasks.range(oldest..).filter(|(id, _)| !known.contains(id)) {
-            self.add(failure.clone());
+    }
+
+    /// Adds the failures of tasks that were not known.
+    fn record_failed_tasks(&mut self, tasks: &BTreeMap<u64, Crash>) {
+        let known = std::mem::replace(&mut self.failed_tasks, tasks.keys().copied().collect());
+
+        // The removal of a task from a full list uncovers an older failure, which must not be reported as new.
+        let oldest = match known.first() {
+            Some(first) if known.len() == MAX_TASKS => *first,
+            _ => 0,
+        };
+        for (id, failure) in tasks.range(oldest..) {
+            if !known.contains(id) {
+                self.add(failure.clone());
+            }
         }
-        self.is_tracking = true;
     }
 
     fn add(&mut self, crash: Crash) {

@@ -14,7 +14,7 @@ use blixard_sys::program::{self, Keep};
 
 use super::message::{AlertStatus, Message};
 use crate::config::notifications::template::Markup;
-use crate::config::notifications::{Endpoint, Method, TOKEN_PLACEHOLDER, Target, UrlSource, is_url};
+use crate::config::notifications::{Endpoint, Method, TOKEN_PLACEHOLDER, Target, UrlSource, Webhook, is_url};
 
 mod excerpt;
 
@@ -49,52 +49,65 @@ impl From<String> for Failure {
 /// Delivers `message`.
 pub async fn send(target: &Target, message: &Message) -> Result<(), Failure> {
     match target {
-        Target::Webhook(webhook) => {
-            let mut request = Request::to(&webhook.endpoint).await?;
-            request.url = request.url.replace("{{id}}", &message.id);
-            request.set_header("Content-Type", "application/json");
-            request.set_header("Idempotency-Key", &message.id);
-            request.set_declared_headers(&webhook.headers);
-            let body = webhook.body.as_ref().map_or_else(|| message.json(), |template| message.render(template));
-            request.upload = Some((webhook.method, body.to_string()));
-            request.perform().await
-        }
-        Target::Ntfy(endpoint) => {
-            let (priority, tag) = match message.status {
-                AlertStatus::Firing if message.main.severity == "error" => ("high", "rotating_light"),
-                AlertStatus::Firing | AlertStatus::Event => ("default", "warning"),
-                AlertStatus::Resolved | AlertStatus::Test => ("default", "white_check_mark"),
-            };
-            let mut request = Request::to(endpoint).await?;
-            request.set_header("Content-Type", "text/plain; charset=utf-8");
-            request.set_header("Title", &message.title());
-            request.set_header("Priority", priority);
-            request.set_header("Tags", tag);
-            request.set_header("Idempotency-Key", &message.id);
-            if let Some(link) = &message.link {
-                request.set_header("Click", link);
-            }
-            request.upload = Some((Method::Post, message.text_within(Markup::Plain, MAX_NTFY_BYTES)));
-            request.perform().await
-        }
-        Target::Command(words) => {
-            let (program, arguments) = words.split_first().expect("the configuration has no empty command");
-            let mut command = Command::new(program);
-            command.args(arguments).envs([
-                ("BLIXARD_ID", message.id.as_str()),
-                ("BLIXARD_STATUS", message.status.as_str()),
-                ("BLIXARD_CODE", &message.main.key.code),
-                ("BLIXARD_TITLE", &message.title()),
-                ("BLIXARD_JSON", &message.json().to_string()),
-            ]);
-            let Output { status, stderr, .. } = run(command, "the command", &message.email()).await?;
-            let errors = String::from_utf8_lossy(&stderr);
-            match status.code() {
-                Some(0) => Ok(()),
-                Some(EX_DATAERR) => Err(Failure::Refused(describe_exit("the command", status, &errors))),
-                _ => Err(Failure::Target(describe_exit("the command", status, &errors))),
-            }
-        }
+        Target::Webhook(webhook) => send_to_webhook(webhook, message).await,
+        Target::Ntfy(endpoint) => send_to_ntfy(endpoint, message).await,
+        Target::Command(words) => send_to_command(words, message).await,
+    }
+}
+
+/// Sends `message` as JSON, in the form of the webhook's template if it has one.
+async fn send_to_webhook(webhook: &Webhook, message: &Message) -> Result<(), Failure> {
+    let mut request = Request::to(&webhook.endpoint).await?;
+    request.url = request.url.replace("{{id}}", &message.id);
+    request.set_header("Content-Type", "application/json");
+    request.set_header("Idempotency-Key", &message.id);
+    request.set_declared_headers(&webhook.headers);
+
+    let body = webhook.body.as_ref().map_or_else(|| message.json(), |template| message.render(template));
+    request.upload = Some((webhook.method, body.to_string()));
+    request.perform().await
+}
+
+/// Sends `message` as plain text, with its title and priority in the headers that ntfy reads.
+async fn send_to_ntfy(endpoint: &Endpoint, message: &Message) -> Result<(), Failure> {
+    let (priority, tag) = match message.status {
+        AlertStatus::Firing if message.main.severity == "error" => ("high", "rotating_light"),
+        AlertStatus::Firing | AlertStatus::Event => ("default", "warning"),
+        AlertStatus::Resolved | AlertStatus::Test => ("default", "white_check_mark"),
+    };
+
+    let mut request = Request::to(endpoint).await?;
+    request.set_header("Content-Type", "text/plain; charset=utf-8");
+    request.set_header("Title", &message.title());
+    request.set_header("Priority", priority);
+    request.set_header("Tags", tag);
+    request.set_header("Idempotency-Key", &message.id);
+    if let Some(link) = &message.link {
+        request.set_header("Click", link);
+    }
+
+    request.upload = Some((Method::Post, message.text_within(Markup::Plain, MAX_NTFY_BYTES)));
+    request.perform().await
+}
+
+/// Runs a command with `message` in its environment, and as an email on its standard input.
+async fn send_to_command(words: &[String], message: &Message) -> Result<(), Failure> {
+    let (program, arguments) = words.split_first().expect("the configuration has no empty command");
+    let mut command = Command::new(program);
+    command.args(arguments).envs([
+        ("BLIXARD_ID", message.id.as_str()),
+        ("BLIXARD_STATUS", message.status.as_str()),
+        ("BLIXARD_CODE", &message.main.key.code),
+        ("BLIXARD_TITLE", &message.title()),
+        ("BLIXARD_JSON", &message.json().to_string()),
+    ]);
+
+    let Output { status, stderr, .. } = run(command, "the command", &message.email()).await?;
+    let errors = String::from_utf8_lossy(&stderr);
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(EX_DATAERR) => Err(Failure::Refused(describe_exit("the command", status, &errors))),
+        _ => Err(Failure::Target(describe_exit("the command", status, &errors))),
     }
 }
 
@@ -162,16 +175,19 @@ impl Request {
             options.extend([("data-raw", body), ("request", method.as_str().to_owned())]);
         }
         let lines: Vec<_> = options.iter().map(|(name, value)| format!("{name} = \"{}\"\n", quote(value))).collect();
+
         let mut curl = Command::new("curl");
         curl.args(["--disable", "--silent", "--show-error", "--globoff", "--proto", "=http,https"]);
         // After a long response, the status would be in the discarded part of the standard output.
         curl.args(["--user-agent", "blixard", "--write-out", "%{stderr}\n%{http_code}", "--config", "-"]);
         let output = run(curl, "curl", &lines.concat()).await?;
+
         let stderr = String::from_utf8_lossy(&output.stderr);
         let (errors, status) = stderr.rsplit_once('\n').unwrap_or_default();
         if !output.status.success() {
             return Err(Failure::Target(describe_exit("curl", output.status, errors)));
         }
+
         let response = String::from_utf8_lossy(&output.stdout);
         let cause = with_detail(format!("HTTP status {status}"), &excerpt::excerpt(&response, &self.secrets));
         match status.parse::<u16>() {

@@ -33,8 +33,8 @@ struct Lane {
     announced: Option<String>,
 }
 
-/// A finished attempt.
-struct Attempt {
+/// The outcome of one try to deliver a message or a heartbeat.
+struct FinishedDelivery {
     target: String,
     /// The heartbeat has none.
     message: Option<Message>,
@@ -52,7 +52,7 @@ enum Outcome {
 #[derive(Default)]
 pub struct Dispatcher {
     lanes: BTreeMap<String, Lane>,
-    attempts: JoinSet<Attempt>,
+    attempts: JoinSet<FinishedDelivery>,
     is_sender: bool,
 }
 
@@ -78,11 +78,13 @@ impl Dispatcher {
     /// Starts the attempts that are due. Only with `is_sender` do they include the cluster's messages and the heartbeat.
     pub async fn start_due(&mut self, notifier: &Notifier, is_sender: bool, now: Instant) {
         self.is_sender = is_sender;
+
         for (name, target) in &notifier.settings.targets {
             let mut next = None;
             for store in self.stores(notifier) {
                 next = next.or(store.read(|ledger| ledger.queued_for(name).next().cloned()).await);
             }
+
             let lane = self.lanes.entry(name.clone()).or_default();
             match next {
                 Some(message) if lane.begin(now) => {
@@ -91,17 +93,18 @@ impl Dispatcher {
                     let web_url = notifier.settings.web_url.as_deref();
                     let message = message.with_link(web_url);
                     let is_announced = lane.announced.as_ref() == Some(&message.id);
-                    let notice = (!is_announced).then(|| message.refusal_notice().with_link(web_url));
+                    let notice = if is_announced { None } else { Some(message.refusal_notice().with_link(web_url)) };
                     let retry_delay = lane.retry_delay;
                     self.attempts.spawn(async move {
                         let outcome = attempt(&target, &message, notice.as_ref(), retry_delay).await;
-                        Attempt { target: name, message: Some(message), outcome }
+                        FinishedDelivery { target: name, message: Some(message), outcome }
                     });
                 }
                 Some(_) => {}
                 None => lane.clear(),
             }
         }
+
         let Some(endpoint) = notifier.settings.heartbeat.clone() else { return };
         let lane = self.lanes.entry(HEARTBEAT.to_owned()).or_default();
         if !is_sender {
@@ -112,20 +115,22 @@ impl Dispatcher {
                     Ok(()) => Outcome::Delivered,
                     Err(failure) => Outcome::TargetFailed(failure.to_string()),
                 };
-                Attempt { target: HEARTBEAT.to_owned(), message: None, outcome }
+                FinishedDelivery { target: HEARTBEAT.to_owned(), message: None, outcome }
             });
         }
     }
 
     /// Records the next attempt that finishes within `timeout`. If that drops a message, returns the event to record.
     pub async fn wait(&mut self, notifier: &Notifier, timeout: Duration) -> Option<AuditAction> {
-        let Attempt { target, message, outcome } = tokio::select! {
+        let FinishedDelivery { target, message, outcome } = tokio::select! {
             Some(Ok(attempt)) = self.attempts.join_next() => attempt,
             () = tokio::time::sleep(timeout) => return None,
         };
+
         let lane = self.lanes.entry(target.clone()).or_default();
         let before = std::mem::take(lane);
         let interval = Duration::from_secs(notifier.settings.heartbeat_interval_seconds.get().into());
+
         match outcome {
             Outcome::Delivered => match message {
                 Some(message) => self.dequeue(notifier, &target, &message).await,
@@ -150,6 +155,7 @@ impl Dispatcher {
                 let message = message?;
                 tracing::warn!(target_name = target, error, text = message.text(), "dropping a refused notification");
                 self.dequeue(notifier, &target, &message).await;
+
                 let title = message.title();
                 let text = message.main.message;
                 return Some(AuditAction {
@@ -179,22 +185,17 @@ impl Dispatcher {
             Target::Command(_) => (name.as_str(), None),
         });
         let heartbeat = notifier.settings.heartbeat.iter().map(|endpoint| (HEARTBEAT, Some(endpoint)));
-        let mut problems = Vec::new();
         let all: Vec<_> = targets.chain(heartbeat).collect();
+
+        let mut problems = Vec::new();
         for (name, endpoint) in all {
             let mut error = self.lanes.get(name).and_then(|lane| lane.error.clone());
             if let Some(endpoint) = endpoint {
                 error = delivery::check_files(endpoint).await.err().or(error);
             }
             let Some(error) = error else { continue };
-            let mut backlog = String::new();
-            for store in self.stores(notifier) {
-                match store.read(|ledger| (ledger.queued_for(name).count(), ledger.dropped)).await {
-                    (0, _) => {}
-                    (queued, 0) => backlog = format!(" ({queued} queued)"),
-                    (queued, dropped) => backlog = format!(" ({queued} queued, {dropped} dropped)"),
-                }
-            }
+
+            let backlog = self.describe_backlog(notifier, name).await;
             let problem = Problem::new(
                 ProblemCode::NotificationFailed,
                 Subject::Host(host),
@@ -204,6 +205,19 @@ impl Dispatcher {
             problems.push(Problem { resource: name.to_owned(), ..problem });
         }
         problems
+    }
+
+    /// Returns a note on the messages that wait for `target`, which is empty if there are none.
+    async fn describe_backlog(&self, notifier: &Notifier, target: &str) -> String {
+        let mut backlog = String::new();
+        for store in self.stores(notifier) {
+            match store.read(|ledger| (ledger.queued_for(target).count(), ledger.dropped)).await {
+                (0, _) => {}
+                (queued, 0) => backlog = format!(" ({queued} queued)"),
+                (queued, dropped) => backlog = format!(" ({queued} queued, {dropped} dropped)"),
+            }
+        }
+        backlog
     }
 }
 

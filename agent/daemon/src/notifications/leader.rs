@@ -58,11 +58,14 @@ impl Leadership {
     pub async fn check(&mut self, notifier: &Notifier, handle: &Handle, api: &Service) -> bool {
         // At the start of a term, this fetches what the previous leader has left on any server.
         self.exchange(notifier, handle).await;
+
         if Instant::now() >= self.next_status {
             let status = api.client().status(proto::StatusRequest::default()).await.map(tonic::Response::into_inner);
             let status = status.ok().filter(|status| status.cluster.as_ref().is_some_and(|cluster| cluster.confirmed));
             self.is_confirmed = status.is_some() && handle.is_leader();
-            if let Some(status) = status.filter(|_| self.is_confirmed) {
+            if self.is_confirmed
+                && let Some(status) = status
+            {
                 let rows = u32::try_from(status.nodes.len() + status.instances.len()).unwrap_or(u32::MAX);
                 self.next_status = Instant::now() + STATUS_INTERVAL + INTERVAL_PER_ROW * rows;
                 self.track(notifier, handle, &status).await;
@@ -72,10 +75,48 @@ impl Leadership {
         self.is_confirmed
     }
 
+    /// Updates the cluster's ledger with the problems in `status`, and with new failovers and crashes.
     async fn track(&mut self, notifier: &Notifier, handle: &Handle, status: &proto::StatusReply) {
-        let Ok(newest) = handle.read(|state, _| state.newest_event()) else { return };
+        let Some(scanned) = self.scan_failovers(notifier, handle).await else { return };
+        let Ok(exits) = handle.read(|state, _| Exits::of(state)) else { return };
+
+        // A leader with only a heartbeat leaves the problems to a later one that has targets.
+        let targets = notifier.target_names();
+        if targets.is_empty() {
+            return;
+        }
+
+        let situation = Situation::new(status);
+        let seen = Observation {
+            now: Instant::now(),
+            origin: notifier.origin(self.cluster.clone()),
+            alerts: situation.alerts(),
+            is_uncertain: &|key| situation.is_uncertain(key),
+        };
+        let step = |ledger: &mut Ledger| {
+            let had_failovers = self.tracker.has_unreported_failovers();
+            ledger.crashes.record(&exits);
+            self.tracker.step(ledger, &seen);
+
+            // Only reported failovers advance the mark, so that other events leave the ledger unchanged. A new leader
+            // scans those again.
+            let is_all_reported = had_failovers && !self.tracker.has_unreported_failovers();
+            if is_all_reported || ledger.last_event.is_none_or(|last| last > scanned) {
+                ledger.last_event = Some(scanned);
+            }
+            ledger.retain_deliveries(|_, target| targets.contains(target));
+        };
+        notifier.cluster.update(step).await;
+    }
+
+    /// Passes the failovers among the new events to the tracker.
+    ///
+    /// Returns the number of the last event that was searched, or `None` if the node has stopped.
+    async fn scan_failovers(&mut self, notifier: &Notifier, handle: &Handle) -> Option<u64> {
+        let newest = handle.read(|state, _| state.newest_event()).ok()?;
         let reported = notifier.cluster.read(|ledger| ledger.last_event).await;
         let mut scanned = self.scanned.or(reported).unwrap_or(newest);
+
         while let Ok((found, last)) = handle.read(|state, _| failovers::page(state, scanned))
             && last != scanned
         {
@@ -84,30 +125,7 @@ impl Leadership {
             tokio::task::yield_now().await;
         }
         self.scanned = Some(scanned);
-        let Ok(exits) = handle.read(|state, _| Exits::of(state)) else { return };
-        let situation = Situation::new(status);
-        let seen = Observation {
-            now: Instant::now(),
-            origin: notifier.origin(self.cluster.clone()),
-            alerts: situation.alerts(),
-            is_uncertain: &|key| situation.is_uncertain(key),
-        };
-        let targets = notifier.target_names();
-        let step = |ledger: &mut Ledger| {
-            let had_failovers = self.tracker.has_unreported_failovers();
-            ledger.crashes.record(&exits);
-            self.tracker.step(ledger, &seen);
-            // Other events leave the ledger unchanged. A new leader scans them again.
-            let is_all_reported = had_failovers && !self.tracker.has_unreported_failovers();
-            if is_all_reported || ledger.last_event.is_none_or(|last| last > scanned) {
-                ledger.last_event = Some(scanned);
-            }
-            ledger.retain_deliveries(|_, target| targets.contains(target));
-        };
-        // A leader with only a heartbeat leaves the problems to a later one that has targets.
-        if !targets.is_empty() {
-            notifier.cluster.update(step).await;
-        }
+        Some(scanned)
     }
 
     /// Offers the ledger to the servers that may lack it, and adopts any later one that they have.

@@ -61,21 +61,27 @@ impl LocalWatch {
         });
         let Ok((has_quorum, is_shutting_down, leader)) = read else { return };
         self.has_had_quorum |= has_quorum;
+
         if Instant::now() >= self.next_leader_check && !notifier.settings.targets.is_empty() {
             self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
             self.check_leader(api, leader).await;
         }
-        let mut alerts =
-            Vec::from_iter(self.problem().map(|problem| Alert { problem, urgency: Urgency::Transitional }));
+
+        let mut alerts = BTreeMap::new();
+        if let Some(problem) = self.problem() {
+            alerts.insert(Key::of(&problem), Alert { problem, urgency: Urgency::Transitional });
+        }
         if !has_quorum {
             let is_planned = is_shutting_down || !self.has_had_quorum;
             let urgency = if is_planned { Urgency::Transitional } else { Urgency::Prompt };
-            alerts.push(Alert { problem: no_quorum(&notifier.host, handle, api), urgency });
+            let problem = no_quorum(&notifier.host, handle, api);
+            alerts.insert(Key::of(&problem), Alert { problem, urgency });
         }
+
         let seen = Observation {
             now: Instant::now(),
             origin: notifier.origin(cluster.to_owned()),
-            alerts: alerts.into_iter().map(|alert| (Key::of(&alert.problem), alert)).collect::<BTreeMap<_, _>>(),
+            alerts,
             is_uncertain: &|_: &Key| !has_quorum,
         };
         let step = |ledger: &mut Ledger| {

@@ -220,33 +220,59 @@ impl Message {
 
     /// Lists the problems and failovers. Each line starts with our own words, so that none is a command to a mail program.
     fn details(&self) -> String {
-        let items = std::iter::once(&self.main).chain(&self.related);
-        let unlisted = self.related_count.saturating_sub(self.related.len());
-        let more = (unlisted > 0).then(|| format!("and {unlisted} more problems"));
-        let mut lines = Vec::new();
-        if self.status == AlertStatus::Firing && self.main.key.is(ProblemCode::HostUnreachable) {
-            // The hint for a host ends with its removal, so it comes last.
-            let (hosts, mut effects): (Vec<&Item>, Vec<&Item>) =
-                items.partition(|item| item.key.is(ProblemCode::HostUnreachable));
-            effects.sort_by_key(|effect| effect.key.is(ProblemCode::FailoverFrozen));
-            lines.extend(hosts.iter().map(|host| host.line(&host.severity)));
-            lines.extend(self.failover_lines().iter().map(|line| format!("  {line}")));
-            for effect in effects {
-                lines.push(effect.line("  effect"));
-                lines.extend(effect.hint_line("    ").filter(|_| needs_own_hint(&effect.key.code)));
-            }
-            lines.extend(more);
-            lines.extend(hosts.iter().filter_map(|host| host.hint_line("  ")));
-        } else {
-            let is_resolved = self.status == AlertStatus::Resolved;
-            for item in items {
-                lines.push(item.line(if is_resolved { "resolved" } else { &item.severity }));
-                lines.extend(item.hint_line("  ").filter(|_| !is_resolved));
-            }
-            lines.extend(more);
-            lines.extend(self.failover_lines());
-        }
+        let is_host_loss = self.status == AlertStatus::Firing && self.main.key.is(ProblemCode::HostUnreachable);
+        let lines = if is_host_loss { self.host_loss_lines() } else { self.problem_lines() };
         lines.join("\n")
+    }
+
+    /// Returns the lost hosts, then the failovers and other effects, and then the hints for the hosts.
+    fn host_loss_lines(&self) -> Vec<String> {
+        let (hosts, mut effects): (Vec<&Item>, Vec<&Item>) =
+            self.items().partition(|item| item.key.is(ProblemCode::HostUnreachable));
+        effects.sort_by_key(|effect| effect.key.is(ProblemCode::FailoverFrozen));
+
+        let mut lines: Vec<_> = hosts.iter().map(|host| host.line(&host.severity)).collect();
+        lines.extend(self.failover_lines().iter().map(|line| format!("  {line}")));
+        for effect in effects {
+            lines.push(effect.line("  effect"));
+            if needs_own_hint(&effect.key.code) {
+                lines.extend(effect.hint_line("    "));
+            }
+        }
+        lines.extend(self.unlisted_line());
+
+        // The hint for a host ends with its removal, so it comes last.
+        lines.extend(hosts.iter().filter_map(|host| host.hint_line("  ")));
+        lines
+    }
+
+    /// Returns each problem, with its hint unless it is resolved, and then the failovers.
+    fn problem_lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for item in self.items() {
+            if self.status == AlertStatus::Resolved {
+                lines.push(item.line("resolved"));
+            } else {
+                lines.push(item.line(&item.severity));
+                lines.extend(item.hint_line("  "));
+            }
+        }
+        lines.extend(self.unlisted_line());
+        lines.extend(self.failover_lines());
+        lines
+    }
+
+    /// Returns the listed problems, with the main one first.
+    fn items(&self) -> impl Iterator<Item = &Item> {
+        std::iter::once(&self.main).chain(&self.related)
+    }
+
+    /// Returns the line that counts the problems that are not listed, if there are any.
+    fn unlisted_line(&self) -> Option<String> {
+        match self.related_count.saturating_sub(self.related.len()) {
+            0 => None,
+            unlisted => Some(format!("and {unlisted} more problems")),
+        }
     }
 
     fn failover_lines(&self) -> Vec<String> {

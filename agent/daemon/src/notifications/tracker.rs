@@ -108,7 +108,9 @@ impl Tracker {
         let lost = ledger.incidents.iter().flat_map(|incident| &incident.keys);
         let lost: BTreeSet<_> = lost.filter(|key| key.is(ProblemCode::HostUnreachable)).map(|key| &key.name).collect();
         self.failovers.retain(|failover| failover.from != failover.to || !lost.contains(&failover.to));
-        self.failovers_since = self.failovers_since.filter(|_| !self.failovers.is_empty());
+        if self.failovers.is_empty() {
+            self.failovers_since = None;
+        }
     }
 
     fn take_failovers(&mut self) -> Vec<Failover> {
@@ -184,21 +186,16 @@ impl Tracker {
 
     /// Reports `due`, with the waiting alerts that are of its kind or follow from it.
     fn report(&mut self, ledger: &mut Ledger, seen: &Observation<'_>, due: &Key) {
-        let main = &seen.alerts[due];
-        let is_host_loss = due.is(ProblemCode::HostUnreachable);
-        let is_covered = |key: &&Key| {
-            let is_alike = key.code == due.code && seen.alerts[*key].urgency == main.urgency;
-            let has_lost_primary = due.is(ProblemCode::PrimaryLost)
-                && self.waiting.contains_key(&Key { code: due.code.clone(), ..Key::clone(key) });
-            is_alike || (is_host_loss || has_lost_primary) && key.follows_host_loss()
-        };
-        let keys: BTreeSet<_> = self.waiting.keys().filter(is_covered).cloned().collect();
+        let keys: BTreeSet<_> = self.waiting.keys().filter(|key| self.is_covered_by(key, due, seen)).cloned().collect();
         self.waiting.retain(|key, _| !keys.contains(key));
+        let failovers = if due.is(ProblemCode::HostUnreachable) { self.take_failovers() } else { Vec::new() };
+
+        // A message lists only the first problems, so those with the same code go first, and errors before the rest.
         let mut related: Vec<_> = keys.iter().filter(|key| *key != due).map(|key| &seen.alerts[key].problem).collect();
         related.sort_by_key(|problem| (problem.code != due.code, !problem.is_error()));
-        let failovers = if is_host_loss { self.take_failovers() } else { Vec::new() };
-        let message = Message::new(AlertStatus::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem))
-            .with_related(&related);
+        let main = Item::of(&seen.alerts[due].problem);
+        let message = Message::new(AlertStatus::Firing, &seen.origin, ledger.sequence, main).with_related(&related);
+
         ledger.incidents.push(Incident {
             id: message.id.clone(),
             main: message.main.clone(),
@@ -207,6 +204,22 @@ impl Tracker {
             keys,
         });
         ledger.enqueue(message.with_failovers(&failovers), &self.targets);
+    }
+
+    /// Returns whether the waiting alert `key` is of the same kind as `due`, or follows from it.
+    fn is_covered_by(&self, key: &Key, due: &Key, seen: &Observation<'_>) -> bool {
+        if key.code == due.code && seen.alerts[key].urgency == seen.alerts[due].urgency {
+            return true;
+        }
+        if !key.follows_host_loss() {
+            return false;
+        }
+
+        // The message about a lost host covers the consequences for every subject. The message about a lost primary
+        // covers them only for the subjects whose own lost primary is also waiting to be reported.
+        let has_lost_primary = due.is(ProblemCode::PrimaryLost)
+            && self.waiting.contains_key(&Key { code: due.code.clone(), ..key.clone() });
+        due.is(ProblemCode::HostUnreachable) || has_lost_primary
     }
 }
 

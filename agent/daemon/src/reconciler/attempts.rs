@@ -15,6 +15,9 @@ use crate::telemetry::traces::Span;
 /// Delay before a failed change is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// The actions for each instance or task, in the order in which they are performed.
+type ActionsByName = BTreeMap<String, Vec<UnitAction>>;
+
 /// The attempts of this host, at most one for each instance or task.
 #[derive(Default)]
 pub struct Attempts {
@@ -113,39 +116,52 @@ impl Attempts {
         observed: &Observed,
         is_prepared: impl Fn(&VmUnit) -> bool,
     ) -> Vec<Attempt> {
-        let mut grouped: BTreeMap<String, Vec<UnitAction>> = BTreeMap::new();
-        for action in actions {
-            grouped.entry(name_of(&action.change)).or_default().push(action);
+        let by_name = group_by_name(actions);
+
+        self.forget_unwanted(&by_name, observed);
+        self.abandon_superseded(&by_name, observed, &is_prepared);
+
+        let now = Instant::now();
+        let mut attempts = Vec::new();
+        for (name, actions) in by_name {
+            attempts.extend(self.begin(name, actions, &is_prepared, now));
         }
-        let wanted: BTreeSet<&String> = grouped.keys().collect();
-        self.failed.retain(|name, _| wanted.contains(name));
-        self.prepared.retain(|name, _| wanted.contains(name));
+
+        // Stops go first, because they free the disks and taps that a start may need.
+        attempts.sort_by_key(|attempt| !attempt.begins_with_a_stop());
+        attempts
+    }
+
+    /// Forgets the failures, fetched runners and required restarts of the units that have no actions left.
+    fn forget_unwanted(&mut self, by_name: &ActionsByName, observed: &Observed) {
+        self.failed.retain(|name, _| by_name.contains_key(name));
+        self.prepared.retain(|name, _| by_name.contains_key(name));
+
+        // A restart is complete only when the new generation runs, although its actions are done before that.
         self.restarts.retain(|instance, (generation, _)| {
-            let vm = observed.vms.get(instance).filter(|vm| vm.phase != UnitPhase::Running);
-            let starts = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| unit.generation == *generation);
-            starts || wanted.contains(&instance.to_string())
+            is_coming_up(instance, *generation, observed) || by_name.contains_key(&instance.to_string())
         });
+    }
+
+    /// Cancels the fetches of runners that are no longer wanted, and stops waiting for the starts that must give way.
+    fn abandon_superseded(
+        &mut self,
+        by_name: &ActionsByName,
+        observed: &Observed,
+        is_prepared: impl Fn(&VmUnit) -> bool,
+    ) {
         self.in_progress.retain(|name, in_progress| {
-            let actions = grouped.get(name).map(Vec::as_slice).unwrap_or_default();
-            let wanted = started(actions).map(|(unit, _)| unit);
+            let actions = by_name.get(name).map(Vec::as_slice).unwrap_or_default();
             match in_progress {
                 InProgress::Change { started } => {
-                    // An instance without actions is in its desired state, so its start continues.
-                    let is_stopped = actions.iter().any(|action| action.change.is_stop());
-                    // A start that still waits for its stop is not abandoned for one whose runner is not fetched yet.
-                    let gives_way =
-                        |unit: &VmUnit, next| unit != next && (is_prepared(next) || has_begun(unit, observed));
-                    started.take_if(|(unit, _)| is_stopped && wanted.is_none_or(|next| gives_way(unit, next)));
+                    started.take_if(|(unit, _)| must_give_way(unit, actions, observed, &is_prepared));
                     true
                 }
-                InProgress::Preparation { runner, .. } => wanted.is_some_and(|unit| unit.runner == *runner),
+                InProgress::Preparation { runner, .. } => {
+                    started(actions).is_some_and(|(unit, _)| unit.runner == *runner)
+                }
             }
         });
-        let now = Instant::now();
-        let begun = grouped.into_iter().filter_map(|(name, actions)| self.begin(name, actions, &is_prepared, now));
-        let (mut chosen, others): (Vec<Attempt>, Vec<Attempt>) = begun.partition(Attempt::begins_with_a_stop);
-        chosen.extend(others);
-        chosen
     }
 
     fn begin(
@@ -297,6 +313,37 @@ fn failed(name: &str, change: UnitChange, error: &UnitsError) -> Outcome {
     let message = blixard_sys::error_chain(error);
     tracing::error!(unit = name, change = change.operation(), error = message, "cannot change a unit");
     Outcome::Failed(Box::new(change), message)
+}
+
+fn group_by_name(actions: Vec<UnitAction>) -> ActionsByName {
+    let mut by_name = ActionsByName::new();
+    for action in actions {
+        by_name.entry(name_of(&action.change)).or_default().push(action);
+    }
+    by_name
+}
+
+/// Returns whether this generation of an instance is installed, but is not running.
+fn is_coming_up(instance: &InstanceId, generation: Generation, observed: &Observed) -> bool {
+    let Some(vm) = observed.vms.get(instance) else { return false };
+    vm.phase != UnitPhase::Running && vm.installed.as_ref().is_some_and(|unit| unit.generation == generation)
+}
+
+/// Returns whether the start of `unit`, which is in progress, must be abandoned for its instance's current `actions`.
+fn must_give_way(
+    unit: &VmUnit,
+    actions: &[UnitAction],
+    observed: &Observed,
+    is_prepared: impl Fn(&VmUnit) -> bool,
+) -> bool {
+    // Only a stop interrupts a start. An instance without actions is in its desired state, so its start continues.
+    if !actions.iter().any(|action| action.change.is_stop()) {
+        return false;
+    }
+    let Some((next, _)) = started(actions) else { return true };
+
+    // A start that still waits for its stop is not abandoned for one whose runner is not fetched yet.
+    unit != next && (is_prepared(next) || has_begun(unit, observed))
 }
 
 /// Returns whether exactly this unit definition is installed and active.

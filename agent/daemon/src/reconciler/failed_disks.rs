@@ -2,6 +2,7 @@
 //!
 //! Nothing here touches those disks, because any access may block forever.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,45 +28,77 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, run_dir: RunDir, volum
     let resolved = tokio::task::spawn_blocking(move || mounts::resolve(volumes.root())).await;
     let Ok(root) = resolved else { return };
     let node = handle.node();
-    let mut probed_at = None::<Instant>;
-    let mut is_unreachable = false;
+    let mut probes = Probes::default();
+
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let read = handle.read(|state, _| {
-            let copied: Vec<_> = state.copies_on(node).cloned().collect();
-            // A new VM's disk may fail before its volumes are reported.
-            let mut placements = state.placed_on(node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
-            let needs_disk = placements.any(|placement| placement.request.disk_mib > 0);
-            (needs_disk || !copied.is_empty() || !state.directories_on(node).is_empty(), copied)
-        });
-        let Ok((has_volumes, copied)) = read else { return };
+        let Ok(DiskUse { has_volumes, replicated }) = handle.read(|state, _| DiskUse::of(state, node)) else { return };
+
         let file_systems = FileSystems::read(&run_dir);
-        if (has_volumes || file_systems.has_fault()) && probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
-            probed_at = Some(Instant::now());
-            let requested = guest_monitor::request_probes(&run_dir, &root);
-            if let Err(error) = &requested
-                && !is_unreachable
-            {
-                tracing::warn!(%error, "cannot have the disks probed; see blixard-disk-watch.socket");
-            }
-            is_unreachable = requested.is_err();
+        if has_volumes || file_systems.has_fault() {
+            probes.request_if_due(&run_dir, &root);
         }
-        for id in &copied {
+
+        for id in &replicated {
             let error = GuestFaults::read(&run_dir, id).error;
             let has_failed = file_systems.of(id).is_failed();
             if has_failed || error.is_some() {
                 leave(&handle, id).await;
             }
-            // Such a guest cannot shut down, and its copy has every write that was acknowledged.
-            if (has_failed || error.is_some_and(|error| error.is_paused))
-                && let Ok(Some(unit)) = handle.read(|state, _| leaving_unit(state, node, id))
-            {
+
+            // A guest that is paused or has lost its disk cannot shut down. Powering it off is safe, because its copy
+            // has every write that was acknowledged.
+            let is_stuck = has_failed || error.is_some_and(|error| error.is_paused);
+            if is_stuck && let Ok(Some(unit)) = handle.read(|state, _| leaving_unit(state, node, id)) {
                 stops.insert(unit.clone());
                 if let Err(error) = units.power_off(&unit).await {
                     tracing::warn!(instance = %id, error = error_chain(&error), "cannot power off a VM on a failed disk");
                 }
             }
         }
+    }
+}
+
+/// What the cluster keeps on one host's disks.
+struct DiskUse {
+    has_volumes: bool,
+    /// The instances that have a standby copy, and whose volumes or copy are on the host.
+    replicated: Vec<InstanceId>,
+}
+
+impl DiskUse {
+    fn of(state: &State, node: NodeId) -> Self {
+        let replicated: Vec<_> = state.copies_on(node).cloned().collect();
+        // Placements count too, because a new VM's disk may fail before its volumes are reported.
+        let mut placements = state.placed_on(node).filter_map(|id| state.placement(id));
+        let needs_disk = placements.any(|placement| placement.request.disk_mib > 0);
+        let has_volumes = needs_disk || !replicated.is_empty() || !state.directories_on(node).is_empty();
+        Self { has_volumes, replicated }
+    }
+}
+
+/// The requests to probe this host's disks.
+#[derive(Default)]
+struct Probes {
+    requested_at: Option<Instant>,
+    /// Whether the last request has failed. Only the first failure in a row is logged.
+    is_failing: bool,
+}
+
+impl Probes {
+    fn request_if_due(&mut self, run_dir: &RunDir, root: &Path) {
+        if self.requested_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL) {
+            return;
+        }
+        self.requested_at = Some(Instant::now());
+
+        let requested = guest_monitor::request_probes(run_dir, root);
+        if let Err(error) = &requested
+            && !self.is_failing
+        {
+            tracing::warn!(%error, "cannot have the disks probed; see blixard-disk-watch.socket");
+        }
+        self.is_failing = requested.is_err();
     }
 }
 

@@ -137,12 +137,14 @@ impl LeaseRenewer {
         if let Stage::Unable(unable) = status.stage {
             return Err(StepError::Unable(unable));
         }
+
         let own = self.handle.node();
         let lease = self.handle.read(|state, _| state.nodes().get(&own).map(|node| node.lease)).ok().flatten();
         // The epoch is unknown until this node has its own record, and while its role changes. An armed fence stays armed.
         if lease.is_none() && !matches!(status.stage, Stage::Armed { .. } | Stage::Suspended { .. }) {
             return Ok(RETRY_DELAY);
         }
+
         match next_step(&lease.unwrap_or_default(), &status) {
             RenewalStep::Wait => Ok(RETRY_DELAY),
             RenewalStep::Arm { .. } if !*self.is_registered.borrow() => Ok(RETRY_DELAY),
@@ -155,6 +157,7 @@ impl LeaseRenewer {
                 if let Some(reason) = reply.refusal() {
                     return Err(StepError::Arm(reason.one_line()));
                 }
+
                 // The response may arrive before this node's state has the new epoch.
                 let _ = tokio::time::timeout(RETRY_DELAY, changes.changed()).await;
                 Ok(Duration::ZERO)
@@ -170,6 +173,7 @@ impl LeaseRenewer {
                 if let Stage::Armed { deadline: Some(deadline), .. } = status.stage {
                     self.handle.margins().send_modify(|margins| margins.record(boot_time::now(), deadline, terms));
                 }
+
                 let until_due = terms.renew().saturating_sub(renewed?.until(boot_time::now()));
                 if until_due.is_zero() {
                     // Responses are slow, so the outstanding requests are the next renewals.
@@ -222,6 +226,7 @@ impl LeaseRenewer {
         let Ok(Some(Renewal { sent, result, .. })) = renewal else {
             return Err(StepError::Renew("the leader has not responded yet".to_owned()));
         };
+
         let is_suspended = matches!(stage, Stage::Suspended { .. });
         if let Err(error) = result {
             if is_suspended && matches!(error, LeaseError::Denied(_)) {
@@ -230,7 +235,8 @@ impl LeaseRenewer {
             }
             return Err(StepError::Renew(error.to_string()));
         }
-        if let Some(suspension) = self.held.borrow().suspension.as_ref().filter(|_| is_suspended) {
+
+        if is_suspended && let Some(suspension) = &self.held.borrow().suspension {
             suspension::prepare_resume(suspension, &RunDir::new(&self.run_dir));
         }
         self.send_to_fence(FenceRequest::Renewed { epoch, sent }).await?;

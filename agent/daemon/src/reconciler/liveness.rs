@@ -6,7 +6,7 @@ use std::sync::Arc;
 use blixard_host::health::{Suppressed, Verdicts};
 use blixard_host::systemd::Units;
 use blixard_model::types::{ExitCause, Failover, InstanceId, NodeName, RestartPolicy};
-use blixard_model::unit::{Observed, UnitPhase};
+use blixard_model::unit::{Observed, UnitPhase, VmUnit};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::sync::watch;
@@ -30,34 +30,53 @@ impl LivenessRestarts {
 
     /// Kills the dead VMs, and marks them in `observed`. Their units restart them.
     pub(super) fn enforce<U: Units>(&mut self, verdicts: Verdicts, observed: &mut Observed, units: &Arc<U>) {
-        let runs = |id: &InstanceId| observed.vms.get(id).map(|vm| vm.phase == UnitPhase::Running);
-        self.killed.retain(|id, _| runs(id).is_some_and(|runs| !runs || observed.unready.contains_key(id)));
+        self.killed.retain(|id, _| is_recovering(id, observed));
+
         for (id, why) in verdicts.dead {
             let Some(unit) = observed.vms.get(&id).and_then(|vm| vm.installed.clone()) else { continue };
             tracing::warn!(instance = %id, why, "restarting a VM that failed its liveness check");
             self.killed.insert(id, format!("the VM was restarted after a failed liveness check: {why}"));
-            let units = Arc::clone(units);
-            tokio::spawn(async move {
-                // An exit with a cause counts towards a crash loop, but it would end a VM that is restarted without one.
-                let killed = if (unit.failover, unit.restart) == (Failover::Automatic, RestartPolicy::Never) {
-                    units.kill(&unit).await
-                } else {
-                    units.kill_for(&unit, ExitCause::LivenessCheck).await
-                };
-                if let Err(error) = killed {
-                    tracing::error!(error = blixard_sys::error_chain(&error), "cannot restart a VM");
-                }
-            });
+            tokio::spawn(kill(Arc::clone(units), unit));
         }
         observed.killed.clone_from(&self.killed);
-        let is_booting = |id| observed.unready.get(id).is_some_and(|unready| !unready.was_ready);
-        // A guest that is not ready yet is already reported as starting.
-        let shown =
-            verdicts.suppressed.iter().filter(|(id, (why, _))| *why != Suppressed::NeverPassed || !is_booting(*id));
-        let problems: Vec<_> = shown.map(|(id, (why, error))| problem(&self.host, id, *why, error)).collect();
+
+        self.report_suppressed(&verdicts.suppressed, observed);
+    }
+
+    /// Publishes one problem for each suppressed restart.
+    fn report_suppressed(&self, suppressed: &BTreeMap<InstanceId, (Suppressed, String)>, observed: &Observed) {
+        let mut problems = Vec::new();
+        for (id, (why, error)) in suppressed {
+            // A guest that is not ready yet is already reported as starting.
+            let is_booting = observed.unready.get(id).is_some_and(|unready| !unready.was_ready);
+            if *why == Suppressed::NeverPassed && is_booting {
+                continue;
+            }
+            problems.push(problem(&self.host, id, *why, error));
+        }
+
         if *self.problems.borrow() != problems {
             self.problems.send_replace(problems);
         }
+    }
+}
+
+/// Returns whether an instance still has a unit, but is not yet running and ready.
+fn is_recovering(id: &InstanceId, observed: &Observed) -> bool {
+    let Some(vm) = observed.vms.get(id) else { return false };
+    vm.phase != UnitPhase::Running || observed.unready.contains_key(id)
+}
+
+/// Kills a VM, so that its unit restarts it.
+async fn kill<U: Units>(units: Arc<U>, unit: VmUnit) {
+    // An exit with a cause counts towards a crash loop, but it would end a VM that is restarted without one.
+    let killed = if unit.failover == Failover::Automatic && unit.restart == RestartPolicy::Never {
+        units.kill(&unit).await
+    } else {
+        units.kill_for(&unit, ExitCause::LivenessCheck).await
+    };
+    if let Err(error) = killed {
+        tracing::error!(error = blixard_sys::error_chain(&error), "cannot restart a VM");
     }
 }
 

@@ -99,41 +99,60 @@ impl RelayLink {
         }
     }
 
+    /// Passes orders to the relay and proposes its reports, until the node stops.
+    ///
     /// A connection starts the relay, which exits once it has neither orders nor clients.
     async fn exchange(&self) {
         let mut changes = self.handle.assignments();
         let mut socket = None;
         let mut announced = None;
-        // Copies and migrations may have lost their orders while the agent was down.
+        // Copies and migrations may have lost their orders while the agent was down, so the relay must run to end them.
         let mut has_leftovers =
             !self.volumes.standby_copies().is_empty() || !blixard_host::migration::statuses(&self.run_dir).is_empty();
+
         loop {
             changes.mark_unchanged();
-            let orders = self.write_orders().inspect_err(|error| {
-                tracing::warn!(error = error_chain(error), "cannot write the relay's orders");
-            });
-            let orders = orders.ok();
-            let is_needed = has_leftovers
-                || orders.as_ref().is_some_and(|file| !(file.orders.is_empty() && file.migrations.is_empty()));
+            let orders = match self.write_orders() {
+                Ok(orders) => Some(orders),
+                Err(error) => {
+                    tracing::warn!(error = error_chain(&error), "cannot write the relay's orders");
+                    None
+                }
+            };
+
+            let has_orders = orders.as_ref().is_some_and(|file| !file.orders.is_empty() || !file.migrations.is_empty());
+            let is_needed = has_leftovers || has_orders;
             let is_outdated = announced != orders;
-            if (is_outdated && (is_needed || announced.is_some())) || (is_needed && socket.is_none()) {
+            let must_notify = is_outdated && (is_needed || announced.is_some());
+            let must_connect = is_needed && socket.is_none();
+            if must_notify || must_connect {
                 match self.announce(socket.take()).await {
-                    Ok(connected) => (socket, has_leftovers) = (Some(connected).filter(|_| is_needed), false),
+                    Ok(connected) => {
+                        has_leftovers = false;
+                        // A connection would keep an idle relay from exiting.
+                        if is_needed {
+                            socket = Some(connected);
+                        }
+                    }
                     Err(error) if is_outdated => {
                         tracing::warn!(%error, "cannot reach the relay");
-                        // The relay must also learn that its last order has ended.
+                        // Keep trying even without orders, because the relay must also learn that its last order has
+                        // ended.
                         has_leftovers = true;
                     }
                     Err(_) => {}
                 }
             }
+
             let has_proposed = self.report(orders.as_ref()).await;
-            let retries = has_proposed || orders.is_none() || ((is_needed || has_leftovers) && socket.is_none());
-            announced = orders.filter(|_| is_needed);
+
+            let lacks_connection = (is_needed || has_leftovers) && socket.is_none();
+            let must_retry = has_proposed || orders.is_none() || lacks_connection;
+            announced = if is_needed { orders } else { None };
             tokio::select! {
                 result = changes.changed() => if result.is_err() { return },
                 () = status_changed(&mut socket) => {}
-                () = tokio::time::sleep(RETRY_DELAY), if retries => {}
+                () = tokio::time::sleep(RETRY_DELAY), if must_retry => {}
             }
         }
     }
@@ -153,34 +172,56 @@ impl RelayLink {
 
     /// Proposes the relay's reports on the ordered attempts. Returns whether there were any.
     async fn report(&self, file: Option<&OrdersFile>) -> bool {
-        let Some(OrdersFile { orders, migrations, .. }) = file else { return false };
+        let Some(file) = file else { return false };
         let has_continuity = self.handle.read(|state, _| state.level() >= Some(CONTINUITY_SINCE)).unwrap_or_default();
-        let statuses = (!migrations.is_empty()).then(|| blixard_host::migration::statuses(&self.run_dir));
-        let of_migrations = statuses.into_iter().flatten().filter_map(|(instance, status)| {
-            let node = self.handle.node();
-            let (attempt, report) = status.report?;
-            let is_swap = report == migration::Report::Received && status.is_mirrored && has_continuity;
-            let report = if is_swap { migration::Report::ReceivedMirrored } else { report };
-            let is_awaited = migrations.get(&instance)?.awaits(attempt, &report);
-            is_awaited.then_some(Command::ReportMigration { node, instance, attempt, report })
-        });
-        let statuses = (!orders.is_empty()).then(|| relay::statuses(&self.run_dir));
-        let reports = statuses.into_iter().flatten().filter_map(|(instance, status)| {
-            let (attempt, report) = copy_report(orders.get(&instance)?, status, has_continuity)?;
-            // The handover includes this, and would have to wait for it.
-            let is_implied = report == CopyReport::Sealed && migrations.contains_key(&instance);
-            (is_news(orders.get(&instance)?, attempt, &report) && !is_implied).then(|| Command::ReportCopy {
-                node: self.handle.node(),
-                instance,
-                attempt,
-                report,
-            })
-        });
-        let results = join_all(of_migrations.chain(reports).map(|report| self.handle.propose(report))).await;
+
+        let mut reports = self.migration_reports(file, has_continuity);
+        reports.extend(self.copy_reports(file, has_continuity));
+
+        let results = join_all(reports.into_iter().map(|report| self.handle.propose(report))).await;
         if let Some(Err(error)) = results.iter().find(|result| result.is_err()) {
             tracing::warn!(error = error_chain(error), "cannot send a report of the relay to the cluster");
         }
         !results.is_empty()
+    }
+
+    /// Returns the relay's reports on migrations that the cluster is waiting for.
+    fn migration_reports(&self, file: &OrdersFile, has_continuity: bool) -> Vec<Command> {
+        if file.migrations.is_empty() {
+            return Vec::new();
+        }
+
+        let mut reports = Vec::new();
+        for (instance, status) in blixard_host::migration::statuses(&self.run_dir) {
+            let Some(order) = file.migrations.get(&instance) else { continue };
+            let Some((attempt, mut report)) = status.report else { continue };
+            if report == migration::Report::Received && status.is_mirrored && has_continuity {
+                report = migration::Report::ReceivedMirrored;
+            }
+            if order.awaits(attempt, &report) {
+                reports.push(Command::ReportMigration { node: self.handle.node(), instance, attempt, report });
+            }
+        }
+        reports
+    }
+
+    /// Returns the relay's reports on standby copies that the cluster has not recorded yet.
+    fn copy_reports(&self, file: &OrdersFile, has_continuity: bool) -> Vec<Command> {
+        if file.orders.is_empty() {
+            return Vec::new();
+        }
+
+        let mut reports = Vec::new();
+        for (instance, status) in relay::statuses(&self.run_dir) {
+            let Some(order) = file.orders.get(&instance) else { continue };
+            let Some((attempt, report)) = copy_report(order, status, has_continuity) else { continue };
+            // The handover of a migration includes the seal, and would have to wait for a separate report of it.
+            let is_implied = report == CopyReport::Sealed && file.migrations.contains_key(&instance);
+            if is_news(order, attempt, &report) && !is_implied {
+                reports.push(Command::ReportCopy { node: self.handle.node(), instance, attempt, report });
+            }
+        }
+        reports
     }
 }
 

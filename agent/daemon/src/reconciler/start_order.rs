@@ -6,7 +6,7 @@
 //! After a boot, VMs with automatic failover must be placed again, while manual ones could start at once. The automatic
 //! VMs that this host had therefore hold back others too, until they return or the timeout expires.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use blixard_core::reconcile::{KnownAttempts, UnitAction};
@@ -47,32 +47,54 @@ impl StartOrder {
         priority_of: impl Fn(&InstanceId) -> Priority,
         now: Instant,
     ) {
-        let is_inactive = |id: &InstanceId| observed.vms.get(id).is_none_or(|vm| vm.phase == UnitPhase::Inactive);
-        let is_expecting = now < *self.expected_until.get_or_insert(now + LAUNCH_TIMEOUT);
-        self.expected.retain(|id, _| is_expecting && is_inactive(id));
+        self.update_expected(actions, observed, now);
+
+        let mut launchable = BTreeMap::new();
+        for id in actions.iter().filter_map(started) {
+            if is_launchable(id, observed, attempts) {
+                launchable.insert(id.clone(), priority_of(id));
+            }
+        }
+        self.launching.retain(|id, _| launchable.contains_key(id));
+
+        let highest = self.highest_pending_priority(&launchable, now);
+        let mut held = BTreeSet::new();
+        for (id, priority) in launchable {
+            let was_released = self.launching.contains_key(&id) || attempts.in_progress.contains(&id.to_string());
+            if was_released || Some(priority) >= highest {
+                self.launching.entry(id).or_insert(now + LAUNCH_TIMEOUT);
+            } else {
+                held.insert(id);
+            }
+        }
+
+        self.is_holding = !held.is_empty();
+        actions.retain(|action| started(action).is_none_or(|id| !held.contains(id)));
+    }
+
+    /// Stops expecting the instances that have returned, and all of them once the timeout has expired.
+    fn update_expected(&mut self, actions: &[UnitAction], observed: &Observed, now: Instant) {
+        let deadline = *self.expected_until.get_or_insert(now + LAUNCH_TIMEOUT);
+        if now >= deadline {
+            self.expected.clear();
+        }
+
+        self.expected.retain(|id, _| is_inactive(id, observed));
         for id in actions.iter().filter_map(started) {
             self.expected.remove(id);
         }
-        let is_launchable = |id: &&InstanceId| {
-            let name = id.to_string();
-            is_inactive(id) && !attempts.failures.contains_key(&name) && !attempts.fetching.contains(&name)
-        };
-        let launchable = actions.iter().filter_map(started).filter(is_launchable);
-        let mut waiting: BTreeMap<_, _> = launchable.map(|id| (id.clone(), priority_of(id))).collect();
-        self.launching.retain(|id, _| waiting.contains_key(id));
-        let is_overdue = |id: &InstanceId| self.launching.get(id).is_some_and(|deadline| *deadline <= now);
-        let holding = waiting.iter().filter(|(id, _)| !is_overdue(id)).chain(&self.expected);
-        let highest = holding.map(|(_, priority)| *priority).max();
-        waiting.retain(|id, priority| {
-            let is_released = self.launching.contains_key(id) || attempts.in_progress.contains(&id.to_string());
-            let is_held = !is_released && Some(*priority) < highest;
-            if !is_held {
-                self.launching.entry(id.clone()).or_insert(now + LAUNCH_TIMEOUT);
+    }
+
+    /// Returns the highest priority among the instances that are expected, or launchable and not overdue.
+    fn highest_pending_priority(&self, launchable: &BTreeMap<InstanceId, Priority>, now: Instant) -> Option<Priority> {
+        let mut highest = self.expected.values().copied().max();
+        for (id, priority) in launchable {
+            let is_overdue = self.launching.get(id).is_some_and(|deadline| *deadline <= now);
+            if !is_overdue {
+                highest = highest.max(Some(*priority));
             }
-            is_held
-        });
-        self.is_holding = !waiting.is_empty();
-        actions.retain(|action| started(action).is_none_or(|id| !waiting.contains_key(id)));
+        }
+        highest
     }
 
     /// Returns the next time after `since` at which a held start may be released although no unit has changed.
@@ -84,6 +106,16 @@ impl StartOrder {
             .filter(|deadline| self.is_holding && *deadline > since)
             .min()
     }
+}
+
+fn is_inactive(id: &InstanceId, observed: &Observed) -> bool {
+    observed.vms.get(id).is_none_or(|vm| vm.phase == UnitPhase::Inactive)
+}
+
+/// Returns whether an instance could start at once: it need not stop first, has not failed, and has its runner.
+fn is_launchable(id: &InstanceId, observed: &Observed, attempts: &KnownAttempts) -> bool {
+    let name = id.to_string();
+    is_inactive(id, observed) && !attempts.failures.contains_key(&name) && !attempts.fetching.contains(&name)
 }
 
 fn started(action: &UnitAction) -> Option<&InstanceId> {

@@ -51,10 +51,13 @@ impl StopDelays {
         let mut before = std::mem::take(&mut self.0);
         for id in actions.iter().filter_map(interrupted) {
             let is_running = observed.vms.get(id).is_some_and(|vm| vm.phase == UnitPhase::Running);
-            let Some(delay) = delays.get(id).filter(|_| is_running) else { continue };
-            let wait = self.0.entry(id.clone()).or_insert_with(|| before.remove(id).unwrap_or_else(|| Wait::new(now)));
-            wait.update(*delay, now);
+            if is_running && let Some(delay) = delays.get(id) {
+                let wait =
+                    self.0.entry(id.clone()).or_insert_with(|| before.remove(id).unwrap_or_else(|| Wait::new(now)));
+                wait.update(*delay, now);
+            }
         }
+
         actions.retain(|action| interrupted(action).and_then(|id| self.0.get(id)).is_none_or(|wait| wait.end <= now));
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_model::types::InstanceId;
-use blixard_model::unit::{HostUsage, Pressure, Usage};
+use blixard_model::unit::{DiskIo, HostUsage, Pressure, Usage};
 use blixard_proto::api::UsageSample;
 
 use super::history::{DETAILED, Source};
@@ -63,50 +63,69 @@ fn rate(before: Option<u64>, after: Option<u64>, elapsed_ns: u64) -> Option<f32>
     (elapsed_ns > 0).then(|| float(growth) / (float(elapsed_ns) / 1e9))
 }
 
-fn sample(before: &Reading, after: &Reading, last: &UsageSample, at: u64) -> UsageSample {
-    let elapsed_ns = after.at_ns.saturating_sub(before.at_ns);
-    let per_second =
-        |counter: fn(&Usage) -> Option<u64>| rate(counter(&before.counters), counter(&after.counters), elapsed_ns);
-    let share = |stalled_us: fn(Pressure) -> Option<u64>| {
-        let of = |reading: &Reading| stalled_us(reading.counters.pressure);
-        rate(of(before), of(after), elapsed_ns).map(|micros| (micros / 1e6).min(1.0))
-    };
-    let disk = |counter: fn(&Usage) -> Option<u64>, last_rate: Option<f32>| {
-        match (before.counters.disk_io_at_ns, after.counters.disk_io_at_ns) {
-            (None, None) => per_second(counter),
+/// Two successive readings of one source.
+struct Interval<'a> {
+    before: &'a Reading,
+    after: &'a Reading,
+}
+
+impl Interval<'_> {
+    fn elapsed_ns(&self) -> u64 {
+        self.after.at_ns.saturating_sub(self.before.at_ns)
+    }
+
+    /// Returns the growth of `counter` per second.
+    fn per_second(&self, counter: fn(&Usage) -> Option<u64>) -> Option<f32> {
+        rate(counter(&self.before.counters), counter(&self.after.counters), self.elapsed_ns())
+    }
+
+    /// Returns the share of the interval that was spent waiting for a resource, from 0 to 1.
+    fn stalled_share(&self, stalled_us: fn(Pressure) -> Option<u64>) -> Option<f32> {
+        let before = stalled_us(self.before.counters.pressure);
+        let after = stalled_us(self.after.counters.pressure);
+        let micros_per_second = rate(before, after, self.elapsed_ns())?;
+        Some((micros_per_second / 1e6).min(1.0))
+    }
+
+    /// Like [`Self::per_second`], for a disk counter, which may have been read at a time of its own.
+    fn disk_rate(&self, counter: fn(DiskIo) -> u64, last_rate: Option<f32>) -> Option<f32> {
+        let before = self.before.counters.disk_io.map(counter);
+        let after = self.after.counters.disk_io.map(counter);
+        match (self.before.counters.disk_io_at_ns, self.after.counters.disk_io_at_ns) {
+            (None, None) => rate(before, after, self.elapsed_ns()),
+            // There is no newer reading, so the last rate applies until it is too old.
             (Some(from), Some(to)) if from == to => {
-                last_rate.filter(|_| after.at_ns.saturating_sub(to) < MAX_DISK_AGE_NS)
+                let age_ns = self.after.at_ns.saturating_sub(to);
+                if age_ns < MAX_DISK_AGE_NS { last_rate } else { None }
             }
-            (Some(from), Some(to)) => {
-                rate(counter(&before.counters), counter(&after.counters), to.saturating_sub(from))
-            }
-            // The counters have different sources.
+            (Some(from), Some(to)) => rate(before, after, to.saturating_sub(from)),
+            // The counters have different sources, so they cannot be compared.
             (None, Some(_)) | (Some(_), None) => None,
         }
-    };
+    }
+}
+
+/// Returns the sample between two readings. `last` is the sample that ended with `before`.
+fn sample(before: &Reading, after: &Reading, last: &UsageSample, at: u64) -> UsageSample {
+    let interval = Interval { before, after };
     UsageSample {
         at,
         seconds: DETAILED.step_seconds,
-        cpus: per_second(|counters| counters.cpu_ns).map(|nanos| nanos / 1e9),
+        cpus: interval.per_second(|counters| counters.cpu_ns).map(|nanos| nanos / 1e9),
         memory_bytes: after.counters.memory_bytes.map(float),
-        read_bytes_per_second: disk(|counters| Some(counters.disk_io?.read_bytes), last.read_bytes_per_second),
-        written_bytes_per_second: disk(|counters| Some(counters.disk_io?.written_bytes), last.written_bytes_per_second),
-        disk_operations_per_second: disk(
-            |counters| Some(counters.disk_io?.operations),
-            last.disk_operations_per_second,
-        ),
-        received_bytes_per_second: per_second(|counters| counters.received_bytes),
-        sent_bytes_per_second: per_second(|counters| counters.sent_bytes),
-        cpu_pressure: share(|pressure| pressure.cpu_us),
-        memory_pressure: share(|pressure| pressure.memory_us),
-        io_pressure: share(|pressure| pressure.io_us),
+        read_bytes_per_second: interval.disk_rate(|io| io.read_bytes, last.read_bytes_per_second),
+        written_bytes_per_second: interval.disk_rate(|io| io.written_bytes, last.written_bytes_per_second),
+        disk_operations_per_second: interval.disk_rate(|io| io.operations, last.disk_operations_per_second),
+        received_bytes_per_second: interval.per_second(|counters| counters.received_bytes),
+        sent_bytes_per_second: interval.per_second(|counters| counters.sent_bytes),
+        cpu_pressure: interval.stalled_share(|pressure| pressure.cpu_us),
+        memory_pressure: interval.stalled_share(|pressure| pressure.memory_us),
+        io_pressure: interval.stalled_share(|pressure| pressure.io_us),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use blixard_model::unit::DiskIo;
-
     use super::*;
 
     const SECOND_NS: u64 = 1_000_000_000;

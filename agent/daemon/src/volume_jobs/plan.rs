@@ -19,56 +19,95 @@ pub fn planning(spec: &proto::VolumeJobSpec) -> proto::VolumeJobSpec {
 pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: Option<&proto::VolumeJob>) {
     let found = planned.map(|job| job.message.as_str());
     match spec.operation() {
-        Some(VolumeOperation::Reseed) => {
-            return add_replacement(plan, host, spec, &spec.name, found.unwrap_or("its source"));
-        }
+        Some(VolumeOperation::Reseed) => add_replacement(plan, host, spec, &spec.name, found.unwrap_or("its source")),
         Some(VolumeOperation::RestoreCopy) => {
-            return add_replacement(plan, host, spec, found.unwrap_or("its volumes"), &spec.name);
+            add_replacement(plan, host, spec, found.unwrap_or("its volumes"), &spec.name);
         }
-        _ => {}
+        _ => add_restore(plan, host, spec, planned),
     }
-    let noun = if spec.operation() == Some(VolumeOperation::Restore) { "backup" } else { "snapshot" };
-    let point = planned.map(|job| job.backups.last());
-    let mut why = match point {
-        Some(Some(backup)) if backup.created_at == 0 => format!("from {noun} {}", backup.name),
-        Some(Some(backup)) => {
-            format!("from {noun} {}, made on {} at {}", backup.name, backup.host, copy_date(backup.created_at))
-        }
-        Some(None) => "keeps its volumes, which the update has not used".to_owned(),
-        None if spec.name.is_empty() => {
-            format!("from the {noun} that its host chooses; its agent is too old to say which")
-        }
-        None => format!("from {noun} {}", spec.name),
+}
+
+/// Adds the return to a backup or a snapshot, with its warnings and the data that it discards.
+fn add_restore(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: Option<&proto::VolumeJob>) {
+    let source = match planned {
+        Some(job) => job.backups.last().map_or(Source::CurrentVolumes, Source::Backup),
+        None => Source::Unknown,
     };
-    let replaces = spec.replace == Some(true);
-    if !spec.restore_as.is_empty() {
-        why = format!("a copy of {} {why}", spec.instance);
-    } else if spec.restart {
-        why.push_str(", with a restart");
-    } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {
-        let restart = if point == Some(None) { "with a restart unless it still runs that" } else { "with a restart" };
-        why = format!("{why}; returns to its previous configuration, {restart}");
+
+    if let Source::Backup(backup) = source {
+        add_backup_warnings(plan, backup);
     }
-    if let Some(backup) = point.flatten() {
-        let name = &backup.name;
-        let doubts = [
-            (!backup.other_cluster.is_empty()).then(|| format!("{name} is from cluster {:.8}", backup.other_cluster)),
-            (!backup.damage.is_empty()).then(|| format!("{name} is damaged: {}", backup.damage)),
-            backup.unverified.then(|| format!("{name} has not been read since damage was found in its repository")),
-        ];
-        plan.warnings.extend(doubts.into_iter().flatten());
+    if let Some(job) = planned {
+        plan.warnings.extend_from_slice(&job.warnings);
     }
-    plan.warnings.extend(planned.iter().flat_map(|job| job.warnings.clone()));
-    if replaces {
+
+    if spec.replace == Some(true) {
         plan.destructive = true;
         plan.notes.push(format!("{} loses its current data. That is set aside, and stays on disk.", spec.recipient()));
     }
-    if !plan.destructive && spec.restore_as.is_empty() && point != Some(None) {
+    if !plan.destructive && spec.restore_as.is_empty() && !matches!(source, Source::CurrentVolumes) {
         plan.destructive = true;
         plan.notes.push("The VM loses all later writes. Its current volumes are set aside, and stay on disk.".into());
     }
+
     let action = PlanStep::RESTORE.to_owned();
+    let why = describe_restore(spec, source);
     plan.steps.push(PlanStep { instance: spec.recipient(), action, host: host.to_owned(), why });
+}
+
+/// Where a restore or a rollback takes the data from.
+#[derive(Clone, Copy)]
+enum Source<'a> {
+    /// This backup or snapshot.
+    Backup(&'a proto::VolumeBackup),
+    /// The VM keeps its volumes, because the update that is undone has not used them.
+    CurrentVolumes,
+    /// The host's agent is too old to plan.
+    Unknown,
+}
+
+/// Returns the text of a step: where the data comes from, and what happens to the VM.
+fn describe_restore(spec: &proto::VolumeJobSpec, source: Source<'_>) -> String {
+    let noun = if spec.operation() == Some(VolumeOperation::Restore) { "backup" } else { "snapshot" };
+    let origin = match source {
+        Source::Backup(backup) if backup.created_at == 0 => format!("from {noun} {}", backup.name),
+        Source::Backup(backup) => {
+            format!("from {noun} {}, made on {} at {}", backup.name, backup.host, copy_date(backup.created_at))
+        }
+        Source::CurrentVolumes => "keeps its volumes, which the update has not used".to_owned(),
+        Source::Unknown if spec.name.is_empty() => {
+            format!("from the {noun} that its host chooses; its agent is too old to say which")
+        }
+        Source::Unknown => format!("from {noun} {}", spec.name),
+    };
+
+    if !spec.restore_as.is_empty() {
+        format!("a copy of {} {origin}", spec.instance)
+    } else if spec.restart {
+        format!("{origin}, with a restart")
+    } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {
+        let restart = match source {
+            Source::CurrentVolumes => "with a restart unless it still runs that",
+            Source::Backup(_) | Source::Unknown => "with a restart",
+        };
+        format!("{origin}; returns to its previous configuration, {restart}")
+    } else {
+        origin
+    }
+}
+
+/// Warns of a backup that is from another cluster, or is or may be damaged.
+fn add_backup_warnings(plan: &mut OperationPlan, backup: &proto::VolumeBackup) {
+    let name = &backup.name;
+    if !backup.other_cluster.is_empty() {
+        plan.warnings.push(format!("{name} is from cluster {:.8}", backup.other_cluster));
+    }
+    if !backup.damage.is_empty() {
+        plan.warnings.push(format!("{name} is damaged: {}", backup.damage));
+    }
+    if backup.unverified {
+        plan.warnings.push(format!("{name} has not been read since damage was found in its repository"));
+    }
 }
 
 fn add_replacement(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, images: &str, source: &str) {

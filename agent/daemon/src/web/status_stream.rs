@@ -83,9 +83,11 @@ pub(super) async fn follow(
         },
         "ui_version": *assets::VERSION,
     });
+
     let freshness = Freshness::Stale.into();
     let request =
         proto::EventsRequest { follow: true, newest: INITIAL_EVENTS, freshness, ..proto::EventsRequest::default() };
+    // An event may have changed the status, so each one wakes the stream of statuses.
     let happened = Arc::new(Notify::new());
     let wake = happened.clone();
     let events = api.client().events(request).await?.into_inner().map(move |reply| {
@@ -93,6 +95,7 @@ pub(super) async fn follow(
         Ok(line(&json!({ "events": describe(reply?.events) })))
     });
     let events = events.chain(stream::iter([Err(Status::unavailable("the agent has stopped or changed its role"))]));
+
     let statuses = stream::try_unfold(None, move |before| next(api.clone(), happened.clone(), before));
     Ok(json_lines::response(
         &headers,
@@ -110,9 +113,11 @@ async fn next(
         tokio::time::sleep(poll_delay(before)).await;
         let _ = tokio::time::timeout(IDLE_INTERVAL, happened.notified()).await;
     }
+
     let request = proto::StatusRequest { freshness: Freshness::Stale.into() };
     let before = before.unwrap_or_default();
     let mut status = api.client().status(request).await?.into_inner();
+
     let mut problems = status.all_problems();
     problems.truncate(MAX_PROBLEMS);
     for problem in &mut problems {
@@ -124,6 +129,7 @@ async fn next(
         // Store hashes compress badly, and only the detail view shows them.
         instance.runner.clear();
     }
+
     let update = line(&StatusUpdate {
         now: now().0,
         next_ms: (poll_delay(&status) + IDLE_INTERVAL).as_millis(),

@@ -135,7 +135,9 @@ impl Console {
     /// Reads all that the terminal has buffered.
     pub fn drain(&mut self, scan: &mut impl FnMut(&[u8]), log: &mut impl FnMut(&[u8])) {
         let mut remaining = MAX_DRAIN_BYTES;
-        while let Some(length @ 1..) = self.read(scan, log).filter(|_| remaining > 0) {
+        while let Some(length @ 1..) = self.read(scan, log)
+            && remaining > 0
+        {
             remaining = remaining.saturating_sub(length);
         }
         self.flush_log(log);

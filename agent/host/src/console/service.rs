@@ -206,6 +206,7 @@ impl ConsoleService {
         let end = request.iter().position(|byte| *byte == b'\n').unwrap_or(request.len());
         let line = String::from_utf8_lossy(&request[..end]);
         let input = request.get(end + 1..).unwrap_or_default();
+
         match (line.split_once(' '), terminal) {
             (Some((SERVE, unit)), Some(terminal)) => {
                 // If this fails, the console is lost only when this service restarts.
@@ -215,25 +216,31 @@ impl ConsoleService {
             }
             // Closing the connection is the response.
             (Some((DRAIN, unit)), None) => {
-                self.open.iter_mut().filter(|served| served.unit == unit).for_each(|served| served.drain(log));
-            }
-            (Some((SHOW, instance)), None) => {
-                let served = self
-                    .open
-                    .iter_mut()
-                    .filter(|served| !served.unit.starts_with(TASK_UNIT_PREFIX))
-                    .rfind(|served| instance_of(&served.unit) == instance);
-                if let Some(served) = served {
-                    connection.set_nonblocking(true)?;
-                    if served.console.is_full() {
-                        return (&connection).write_all(&[FULL]);
-                    }
-                    (&connection).write_all(&[ATTACHED])?;
-                    served.console.attach(connection, input);
+                for served in self.open.iter_mut().filter(|served| served.unit == unit) {
+                    served.drain(log);
                 }
             }
+            (Some((SHOW, instance)), None) => self.attach_viewer(instance, connection, input)?,
             _ => return Err(io::Error::other(format!("invalid request {line:?}"))),
         }
+        Ok(())
+    }
+
+    /// Attaches a viewer to the console of an instance's latest run. Closes the connection if there is no such console.
+    fn attach_viewer(&mut self, instance: &str, connection: UnixStream, input: &[u8]) -> io::Result<()> {
+        let latest = self
+            .open
+            .iter_mut()
+            .rfind(|served| !served.unit.starts_with(TASK_UNIT_PREFIX) && instance_of(&served.unit) == instance);
+        let Some(served) = latest else { return Ok(()) };
+
+        connection.set_nonblocking(true)?;
+        if served.console.is_full() {
+            return (&connection).write_all(&[FULL]);
+        }
+
+        (&connection).write_all(&[ATTACHED])?;
+        served.console.attach(connection, input);
         Ok(())
     }
 }

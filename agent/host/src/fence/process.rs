@@ -68,6 +68,7 @@ impl FenceProcess {
     pub fn step(&mut self, now: BootTime) -> Option<BootTime> {
         let slice = self.examine_slice();
         let step = self.fence.tick(now, slice);
+
         match step.action {
             Action::Wait => {}
             Action::Freeze => self.freezer = Some(Freezer::new(&self.slice)),
@@ -94,7 +95,7 @@ impl FenceProcess {
                 self.systemd.ready();
             }
             Action::Exit => {
-                // An earlier fence may have left the device running.
+                // An earlier fence may have left the device running, and only an open device can be disarmed.
                 if self.unable.is_none()
                     && let Err(error) = self.watchdog.open()
                 {
@@ -104,17 +105,20 @@ impl FenceProcess {
                 return None;
             }
         }
+
         if step.pet
             && let Err(error) = self.watchdog.pet()
         {
             self.systemd.warn(format!("cannot prevent the watchdog device from resetting this host: {error}"));
         }
         self.systemd.keep_alive(now, self.fence.stage().to_string());
+
         // This comes last, because a keepalive that is sent late would postpone the reset.
         if let Some(freezer) = self.freezer.as_mut().filter(|freezer| !freezer.is_done()) {
             freezer.advance();
             self.fence.record_instances(&freezer.instances);
         }
+
         Some(step.wake)
     }
 

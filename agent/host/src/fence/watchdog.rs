@@ -260,11 +260,13 @@ impl Watchdog for Device {
         if !self.open.is_empty() {
             return Ok(());
         }
+
         // Without any device the host has no fence, so one that was busy is worth another attempt.
         self.busy.clear();
         let foreign = self.foreign();
         let mut candidates = self.untried();
         candidates.sort_by_key(|candidate| foreign.contains(&candidate.path));
+
         let mut first_error = None;
         for candidate in candidates {
             if !self.open.is_empty() && foreign.contains(&candidate.path) {
@@ -275,7 +277,11 @@ impl Watchdog for Device {
                 first_error.get_or_insert(error);
             }
         }
-        first_error.filter(|_| self.open.is_empty()).map_or(Ok(()), Err)
+
+        match first_error {
+            Some(error) if self.open.is_empty() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     fn set_timeout(&mut self, seconds: u32) -> Result<(), Unable> {

@@ -47,6 +47,7 @@ pub fn install(runner: &Runner, unit: &VmUnit, work_dir: &Path) -> Result<(), Cl
 
 fn build(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, CloudInitError> {
     let Some(listed) = runner.cloud_init_files() else { return Ok(None) };
+
     let mut files = Vec::new();
     let mut total_bytes = 0;
     for (name, path) in listed {
@@ -56,11 +57,13 @@ fn build(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, CloudInitErr
         if total_bytes > limits::CLOUD_INIT.max {
             return Err(CloudInitError::TooLarge);
         }
+
         if name == "user-data"
             && let Some(defect) = user_data::defect(&contents)
         {
             eprintln!("blixard launcher: cloud-init will ignore the user data in {}: {defect}", word(&path));
         }
+
         if name == NETWORK_CONFIG && unit.addresses.is_some() {
             contents = with_addresses(&contents, runner, unit)
                 .map_err(|source| CloudInitError::NetworkConfig { path, source })?;
@@ -70,8 +73,10 @@ fn build(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, CloudInitErr
         {
             contents = repaired;
         }
+
         files.push((name, contents));
     }
+
     format(&files).map(Some).map_err(CloudInitError::Install)
 }
 

@@ -47,22 +47,25 @@ pub fn read(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentia
     if list.is_none() && interfaces.is_empty() {
         return Ok(None);
     }
-    let addresses = unit.addresses.iter().flat_map(|addresses| &addresses.own);
+
     let mut disk = format!("{HEADER}\n");
-    let mut bytes = 0;
-    for (k, (Interface { mac, .. }, addresses)) in interfaces.iter().zip(addresses).enumerate() {
-        let _ = writeln!(disk, "network-{k} {}", BASE64.encode(format!("{mac} {addresses}\n").as_bytes()));
+    let addresses = unit.addresses.iter().flat_map(|addresses| &addresses.own);
+    for (index, (Interface { mac, .. }, addresses)) in interfaces.iter().zip(addresses).enumerate() {
+        let _ = writeln!(disk, "network-{index} {}", BASE64.encode(format!("{mac} {addresses}\n").as_bytes()));
     }
+
+    let mut total_bytes = 0;
     for (name, path) in list.iter().flatten() {
-        let failed = |source| CredentialsError::Read { name: name.clone(), path: path.into(), source };
-        let secret = File::open(path).and_then(|file| input::read_bounded(file, limits::GUEST_SECRETS));
-        let secret = secret.map_err(failed)?;
+        let secret = File::open(path)
+            .and_then(|file| input::read_bounded(file, limits::GUEST_SECRETS))
+            .map_err(|source| CredentialsError::Read { name: name.clone(), path: path.into(), source })?;
         let _ = writeln!(disk, "{name} {}", BASE64.encode(&secret));
-        bytes += secret.len();
-        if bytes > MAX_BYTES {
+        total_bytes += secret.len();
+        if total_bytes > MAX_BYTES {
             return Err(CredentialsError::TooLarge);
         }
     }
+
     let size = disk.len().next_multiple_of(PAGE_BYTES).max(2 * PAGE_BYTES);
     let mut disk = disk.into_bytes();
     disk.resize(size, b'\n');

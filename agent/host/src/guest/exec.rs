@@ -118,14 +118,19 @@ pub async fn output(
     connection: Connection,
 ) -> Result<String, ExecError> {
     let key = fs::read(&access.login).ok();
-    // Named after the key, so that no run of the VM uses the dead connection of an earlier one.
-    let socket = key.as_ref().filter(|_| connection == Connection::Shared);
-    let socket = socket.map(|key| access.login.with_file_name(format!("ssh-{:.16}", Hash::of(key).to_string())));
+    let socket = if connection == Connection::Shared
+        && let Some(key) = &key
+    {
+        // Named after the key, so that no run of the VM uses the dead connection of an earlier one.
+        Some(access.login.with_file_name(format!("ssh-{:.16}", Hash::of(key).to_string())))
+    } else {
+        None
+    };
     let is_connected = match &socket {
         Some(socket) => UnixStream::connect(socket).await.is_ok(),
         None => false,
     };
-    let limit = timeout + TIMEOUT_MARGIN + if is_connected { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
+
     let at = match access.addresses[..] {
         [] => return Err(ExecError::NoAddress),
         [first, ..] if is_connected => first,
@@ -135,6 +140,8 @@ pub async fn output(
             connected.map_err(|error| ExecError::Unreachable(error.to_string()))?.1
         }
     };
+
+    let limit = timeout + TIMEOUT_MARGIN + if is_connected { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
     let ssh = ssh(at, &access.login, socket.as_deref(), &with_timeout(command, timeout));
     match execute(ssh, timeout, limit).await {
         Err(ExecError::Login(_)) if key.is_none() => Err(ExecError::NoKey),
@@ -152,10 +159,12 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
     let mut attempt = FIRST_ATTEMPT_TIMEOUT;
     let mut remaining: Vec<_> = addresses.iter().copied().enumerate().collect();
     let mut first_error = None;
+
     while !remaining.is_empty() {
         let share = timeout.saturating_sub(began.elapsed()) / u32::try_from(remaining.len()).unwrap_or(u32::MAX);
         // The last attempt gets all remaining time, so that it is never shorter than the one before.
         let is_last = share < attempt * 5 / 2;
+
         for (rank, mut at) in std::mem::take(&mut remaining) {
             at.set_port(port);
             let connected = tokio::time::timeout(if is_last { share } else { attempt }, TcpStream::connect(at)).await;
@@ -163,14 +172,17 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
                 Ok(stream) => return Ok((stream, at)),
                 Err(error) => error,
             };
+
             if !is_last && error.kind() == io::ErrorKind::TimedOut {
                 remaining.push((rank, at));
             } else if rank == 0 {
                 first_error = Some(io::Error::new(error.kind(), format!("{at}: {error}")));
             }
         }
+
         attempt *= 2;
     }
+
     Err(first_error.unwrap_or_else(|| io::Error::other(UNKNOWN)))
 }
 

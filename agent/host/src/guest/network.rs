@@ -118,38 +118,66 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> Option<(SocketAddr, io::Resu
 
 /// Returns the bytes that a guest has received and sent, or `None` if it has no tap.
 pub fn traffic(vm: &VmUnit) -> (Option<u64>, Option<u64>) {
-    let taps = guests::taps(vm).names().to_vec();
-    let sum = |counter: &str| -> Option<u64> {
-        let of = |tap: &String| {
-            fs::read_to_string(format!("{SYS_CLASS_NET}/{tap}/statistics/{counter}")).ok()?.trim().parse::<u64>().ok()
-        };
-        taps.iter().map(of).sum::<Option<u64>>().filter(|_| !taps.is_empty())
-    };
+    let taps = guests::taps(vm);
+    if taps.names().is_empty() {
+        return (None, None);
+    }
+
     // The counters are from the host's side: the host transmits what the guest receives.
-    (sum("tx_bytes"), sum("rx_bytes"))
+    (sum_counter(taps.names(), "tx_bytes"), sum_counter(taps.names(), "rx_bytes"))
+}
+
+/// Returns the sum of one of the kernel's counters over `taps`, or `None` if that of any tap is unreadable.
+fn sum_counter(taps: &[String], counter: &str) -> Option<u64> {
+    let mut sum = 0;
+    for tap in taps {
+        let text = fs::read_to_string(format!("{SYS_CLASS_NET}/{tap}/statistics/{counter}")).ok()?;
+        sum += text.trim().parse::<u64>().ok()?;
+    }
+    Some(sum)
 }
 
 /// Discovers the addresses of the guest behind `taps`: its IPv4 addresses in the host's ARP cache, and its IPv6
 /// link-local addresses.
 fn discover_addresses(taps: &[String], links: &Path) -> Vec<SocketAddr> {
     let arp_table = fs::read_to_string("/proc/net/arp").unwrap_or_default();
-    let number = |path: &Path, radix| {
-        let text = fs::read_to_string(path).ok()?;
-        u32::from_str_radix(text.trim().trim_start_matches("0x"), radix).ok()
-    };
-    let behind_tap = |tap: &String| {
-        let port = number(&links.join(tap).join("brport/port_no"), 16)?;
-        let bridge = links.join(tap).join("master");
+
+    let mut from_arp = Vec::new();
+    let mut link_local = Vec::new();
+    for tap in taps {
+        let Some(port) = BridgePort::read(&links.join(tap)) else { continue };
+        for mac in port.macs {
+            from_arp.extend(arp_lookup(&format_mac(mac), &arp_table).into_iter().map(|ip| SocketAddr::new(ip, 0)));
+            link_local.push(SocketAddr::V6(SocketAddrV6::new(link_local_address(mac), 0, 0, port.bridge_index)));
+        }
+    }
+
+    [from_arp, link_local].concat()
+}
+
+/// A tap as a port of its bridge.
+struct BridgePort {
+    /// The MAC addresses that the bridge has learned on the port.
+    macs: Vec<Mac>,
+    /// The interface index of the bridge, which is the scope of link-local addresses.
+    bridge_index: u32,
+}
+
+impl BridgePort {
+    /// Reads the port from a tap's directory in sysfs. Returns `None` if the tap is not attached to a bridge.
+    fn read(tap: &Path) -> Option<Self> {
+        let number = u16::try_from(read_number(&tap.join("brport/port_no"), 16)?).ok()?;
+        let bridge = tap.join("master");
         let table = fs::read(bridge.join("brforward")).ok()?;
-        Some((macs_on_port(u16::try_from(port).ok()?, &table), number(&bridge.join("ifindex"), 10)?))
-    };
-    let guests: Vec<_> = taps.iter().filter_map(behind_tap).collect();
-    let macs = || guests.iter().flat_map(|(macs, bridge)| macs.iter().map(|mac| (*mac, *bridge)));
-    let neighbours =
-        macs().flat_map(|(mac, _)| arp_lookup(&format_mac(mac), &arp_table)).map(|ip| SocketAddr::new(ip, 0));
-    neighbours
-        .chain(macs().map(|(mac, bridge)| SocketAddrV6::new(link_local_address(mac), 0, 0, bridge).into()))
-        .collect()
+        let bridge_index = read_number(&bridge.join("ifindex"), 10)?;
+        Some(Self { macs: macs_on_port(number, &table), bridge_index })
+    }
+}
+
+/// Returns the number in a sysfs file.
+fn read_number(path: &Path, radix: u32) -> Option<u32> {
+    let text = fs::read_to_string(path).ok()?;
+    u32::from_str_radix(text.trim().trim_start_matches("0x"), radix).ok()
 }
 
 fn format_mac(mac: Mac) -> String {

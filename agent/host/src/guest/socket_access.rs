@@ -26,32 +26,41 @@ const DEFAULT_ACL_XATTR: &str = "system.posix_acl_default";
 
 /// Grants root access to the sockets that the runner will create as `account`. Runs as root.
 pub fn grant_root_access(run_dir: &RunDir, runner: &Runner, work_dir: &Path, account: &AccountIds) {
-    let attempt = || -> io::Result<()> {
-        if !account.run_as(|| has_sockets(runner, work_dir)).map_err(io::Error::other)? {
-            return Ok(());
-        }
-        let set = account.run_as(|| setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty()));
-        let has_acl = set.map_err(io::Error::other)?.is_ok();
-        if has_acl {
-            // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
-            let _ = umask(Mode::RWXO);
-        }
-        if !has_acl || runner.uses_hypervisor("cloud-hypervisor") {
-            let mut ids = account.clone();
-            if !has_acl {
-                // It must be the primary group: a hypervisor may trace a process whose uid and gid equal its own.
-                ids.gid = fs::metadata(run_dir.path())?.gid();
-                ids.groups.push(account.gid);
-            }
-            let mut helper = Command::new(std::env::current_exe()?);
-            helper.args(["gate", "vsock"]).arg(work_dir);
-            ids.run_as(|| helper.spawn()).map_err(io::Error::other)??;
-        }
-        Ok(())
-    };
-    if let Err(error) = attempt() {
+    if let Err(error) = try_grant_root_access(run_dir, runner, work_dir, account) {
         eprintln!("blixard launcher: cannot give the agent access to the hypervisor's sockets: {error}");
     }
+}
+
+/// Sets the default ACL of `work_dir`, and starts the helper process if the ACL alone does not grant access.
+fn try_grant_root_access(run_dir: &RunDir, runner: &Runner, work_dir: &Path, account: &AccountIds) -> io::Result<()> {
+    if !account.run_as(|| has_sockets(runner, work_dir)).map_err(io::Error::other)? {
+        return Ok(());
+    }
+
+    let set = account.run_as(|| setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty()));
+    let has_acl = set.map_err(io::Error::other)?.is_ok();
+    if has_acl {
+        // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
+        let _ = umask(Mode::RWXO);
+    }
+
+    let needs_helper = !has_acl || runner.uses_hypervisor("cloud-hypervisor");
+    if !needs_helper {
+        return Ok(());
+    }
+
+    let mut ids = account.clone();
+    if !has_acl {
+        // The agent's group must be the helper's primary group, because a hypervisor may trace a process whose uid and
+        // gid equal its own.
+        ids.gid = fs::metadata(run_dir.path())?.gid();
+        ids.groups.push(account.gid);
+    }
+
+    let mut helper = Command::new(std::env::current_exe()?);
+    helper.args(["gate", "vsock"]).arg(work_dir);
+    ids.run_as(|| helper.spawn()).map_err(io::Error::other)??;
+    Ok(())
 }
 
 fn has_sockets(runner: &Runner, work_dir: &Path) -> bool {

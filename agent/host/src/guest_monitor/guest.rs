@@ -39,26 +39,35 @@ const QEMU_START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Watches the current run of a VM until it exits. Returns early if there is nothing to watch.
 pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
+    poll_until_exit(run_dir, installed);
+
     let id = &installed.unit.instance;
-    if let Some(main) = oldest(&processes_of(id))
-        && let Some(control) = wait_for_qemu(installed, main)
-    {
-        let ids = AccountIds::lookup(&installed.account, Some(KVM_GROUP));
-        let mut guest = MonitoredGuest::new(run_dir, installed);
-        if let Some(ids) = guest.log.check(Step::SwitchUser, ids.and_then(|ids| ids.join_groups().map(|()| ids))) {
-            let access = Access { ids, control };
-            for round in (0..).take_while(|_| processes_of(id).contains(&main)) {
-                guest.poll(&access, round);
-                thread::sleep(POLL_INTERVAL);
-            }
-        }
-    }
     let _ = fs::remove_file(run_dir.vm_disk_io(id));
     let _ = fs::remove_file(run_dir.vm_image_faults(id));
-    let removed =
-        [fs::remove_file(run_dir.vm_disk_full(id)).is_ok(), fs::remove_file(run_dir.vm_disk_error(id)).is_ok()];
-    if removed.contains(&true) {
+    let was_full = fs::remove_file(run_dir.vm_disk_full(id)).is_ok();
+    let had_error = fs::remove_file(run_dir.vm_disk_error(id)).is_ok();
+    if was_full || had_error {
         notify_agent();
+    }
+}
+
+/// Polls the guest for as long as the main process of its current run exists.
+fn poll_until_exit(run_dir: &RunDir, installed: &InstalledVm) {
+    let id = &installed.unit.instance;
+    let Some(main) = oldest(&processes_of(id)) else { return };
+    let Some(control) = wait_for_qemu(installed, main) else { return };
+
+    let ids = AccountIds::lookup(&installed.account, Some(KVM_GROUP));
+    let mut guest = MonitoredGuest::new(run_dir, installed);
+    let joined = ids.and_then(|ids| ids.join_groups().map(|()| ids));
+    let Some(ids) = guest.log.check(Step::SwitchUser, joined) else { return };
+    let access = Access { ids, control };
+
+    let mut round = 0;
+    while processes_of(id).contains(&main) {
+        guest.poll(&access, round);
+        thread::sleep(POLL_INTERVAL);
+        round += 1;
     }
 }
 

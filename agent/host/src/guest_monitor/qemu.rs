@@ -31,22 +31,34 @@ pub fn stalled_images(monitor: &mut Monitor) -> Result<Vec<(PathBuf, Cause)>, Mo
 /// Returns the writable image with the most failed requests, and their number on all writable images, if any has failed.
 /// `statistics` is the response to `query-blockstats`.
 pub fn failed_requests(monitor: &mut Monitor, statistics: &Value) -> Result<Option<(PathBuf, u64)>, MonitorError> {
-    let failures = |device: &Value| {
-        let counters = ["failed_rd_operations", "failed_wr_operations", "failed_flush_operations"];
-        counters.iter().filter_map(|counter| device["stats"][counter].as_u64()).fold(0, u64::saturating_add)
-    };
-    if all(statistics).all(|device| failures(device) == 0) {
+    let failing: Vec<_> = all(statistics).filter(|device| failures_of(device) > 0).collect();
+    if failing.is_empty() {
         return Ok(None);
     }
+
     let disks = monitor.execute("query-block", &json!({}))?;
-    // A guest can make a write to a read-only disk fail.
-    let of_writable = |device: &Value| {
-        let disk = all(&disks).find(|disk| disk["device"] == device["device"] && disk["qdev"] == device["qdev"])?;
-        (disk["inserted"]["ro"] == false).then(|| (image_of(disk), failures(device)))
-    };
-    let images: Vec<_> = all(statistics).filter_map(of_writable).filter(|(_, count)| *count > 0).collect();
-    let total = images.iter().map(|(_, count)| *count).fold(0, u64::saturating_add);
-    Ok(images.into_iter().max_by_key(|(_, count)| *count).map(|(image, _)| (image, total)))
+    let mut images = Vec::new();
+    let mut total: u64 = 0;
+    for device in failing {
+        let disk = all(&disks).find(|disk| disk["device"] == device["device"] && disk["qdev"] == device["qdev"]);
+        // A guest can cause failures by writing to a read-only disk, so only writable disks count.
+        if let Some(disk) = disk
+            && disk["inserted"]["ro"] == false
+        {
+            let failures = failures_of(device);
+            images.push((image_of(disk), failures));
+            total = total.saturating_add(failures);
+        }
+    }
+
+    let worst = images.into_iter().max_by_key(|(_, failures)| *failures);
+    Ok(worst.map(|(image, _)| (image, total)))
+}
+
+/// Returns the number of failed requests of one device in the response to `query-blockstats`.
+fn failures_of(device: &Value) -> u64 {
+    let counters = ["failed_rd_operations", "failed_wr_operations", "failed_flush_operations"];
+    counters.iter().filter_map(|counter| device["stats"][counter].as_u64()).fold(0, u64::saturating_add)
 }
 
 pub fn image_of(disk: &Value) -> PathBuf {

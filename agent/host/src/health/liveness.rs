@@ -67,6 +67,16 @@ struct CheckedGuest {
     killed_at: Option<(u32, u32)>,
 }
 
+/// What the checks of all guests show about the host's network.
+struct NetworkEvidence {
+    /// Whether only one guest has a check that has passed and can run. No other can then show that the network works.
+    has_single_witness: bool,
+    /// The last time at which any check passed.
+    worked_at: BootTime,
+    /// The last time at which all guests were failing.
+    all_failing_at: BootTime,
+}
+
 /// The liveness checks of this host's guests.
 pub struct LivenessChecks {
     find: FindGuest,
@@ -113,40 +123,54 @@ impl LivenessChecks {
 
     fn verdicts_at(&mut self, now: BootTime) -> Verdicts {
         let statuses: Vec<RunStatus> = self.guests.values().map(|guest| guest.probe.status.borrow().clone()).collect();
-        let witnesses = || statuses.iter().filter(|status| status.has_passed && status.obstacle.is_none());
-        let is_alone = witnesses().count() == 1;
-        if witnesses().count() > 1 && witnesses().all(|status| status.failures.count > 0) {
-            self.all_failing_at = now;
-        }
-        let network_worked_at = witnesses().map(|status| status.passed_at).max().unwrap_or_default();
+        let network = self.assess_network(&statuses, now);
+
         let mut verdicts = Verdicts::default();
         for ((id, guest), status) in self.guests.iter_mut().zip(&statuses) {
-            let failures = status.failures;
-            let timing = guest.probe.target.timing;
-            let Some(error) = status.error.clone().filter(|_| status.is_overdue(&guest.probe.target)) else {
-                guest.killed_at = None;
-                continue;
-            };
-            let suppressed = if status.obstacle.is_some() {
-                status.obstacle
-            } else if !status.has_passed {
-                Some(Suppressed::NeverPassed)
-            } else if !failures.is_overdue(timing, self.all_failing_at)
-                || !is_alone && network_worked_at < failures.since
-            {
-                // After the network recovers, each guest gets its full time again.
-                Some(Suppressed::NetworkFault)
-            } else {
-                let first = guest.killed_at.map_or(failures.count, |(first, _)| first);
-                if guest.killed_at.replace((first, failures.count)) != Some((first, failures.count)) {
-                    verdicts.dead.insert(id.clone(), error.clone());
+            let target = &guest.probe.target;
+            let error = match &status.error {
+                Some(error) if status.is_overdue(target) => error,
+                _ => {
+                    guest.killed_at = None;
+                    continue;
                 }
-                // The check after a kill may have started before the kill took effect.
-                (failures.count > first.saturating_add(1)).then_some(Suppressed::KillFailed)
             };
-            verdicts.suppressed.extend(suppressed.map(|why| (id.clone(), (why, error))));
+
+            if let Some(why) = status.suppression(target, &network) {
+                verdicts.suppressed.insert(id.clone(), (why, error.clone()));
+                continue;
+            }
+
+            let failures = status.failures.count;
+            let first_kill = guest.killed_at.map_or(failures, |(first, _)| first);
+            if guest.killed_at != Some((first_kill, failures)) {
+                guest.killed_at = Some((first_kill, failures));
+                verdicts.dead.insert(id.clone(), error.clone());
+            }
+
+            // The check after a kill may have started before the kill took effect, so only a later one shows a failed
+            // kill.
+            if failures > first_kill.saturating_add(1) {
+                verdicts.suppressed.insert(id.clone(), (Suppressed::KillFailed, error.clone()));
+            }
         }
         verdicts
+    }
+
+    /// Returns what the guests' checks show about the host's network, and records the time if all of them fail.
+    fn assess_network(&mut self, statuses: &[RunStatus], now: BootTime) -> NetworkEvidence {
+        // A check that has never passed, or that cannot run, says nothing about the network.
+        let witnesses: Vec<_> =
+            statuses.iter().filter(|status| status.has_passed && status.obstacle.is_none()).collect();
+        if witnesses.len() > 1 && witnesses.iter().all(|status| status.is_failing()) {
+            self.all_failing_at = now;
+        }
+
+        NetworkEvidence {
+            has_single_witness: witnesses.len() == 1,
+            worked_at: witnesses.iter().map(|status| status.passed_at).max().unwrap_or_default(),
+            all_failing_at: self.all_failing_at,
+        }
     }
 }
 
@@ -157,6 +181,49 @@ impl RunStatus {
         } else {
             self.failures.count > 0 && self.failures.since.until(self.failures.last) >= DEFAULT_WINDOW
         }
+    }
+
+    /// Returns whether a check that has passed before is failing now.
+    fn is_failing(&self) -> bool {
+        self.has_passed && self.failures.count > 0
+    }
+
+    /// Returns why an overdue guest must not be restarted, if there is a reason.
+    fn suppression(&self, target: &CheckTarget, network: &NetworkEvidence) -> Option<Suppressed> {
+        if self.obstacle.is_some() {
+            return self.obstacle;
+        }
+        if !self.has_passed {
+            return Some(Suppressed::NeverPassed);
+        }
+
+        // After the network recovers, each guest gets its full time again.
+        if !self.failures.is_overdue(target.timing, network.all_failing_at) {
+            return Some(Suppressed::NetworkFault);
+        }
+        // No other guest has passed a check since this one began to fail, so the network may be at fault.
+        if !network.has_single_witness && network.worked_at < self.failures.since {
+            return Some(Suppressed::NetworkFault);
+        }
+        None
+    }
+
+    /// Records that the check that started at `began` has failed.
+    fn record_failure(&mut self, error: &CheckError, began: BootTime) {
+        let obstacle = match error {
+            CheckError::NotRun(_, ExecError::NoSsh(_)) => Some(Suppressed::CannotCheck),
+            CheckError::Forbidden(..) => Some(Suppressed::Forbidden),
+            _ => None,
+        };
+
+        // Failures of the host do not count against the guest once the host can check again.
+        if obstacle != self.obstacle {
+            self.failures = Failures::default();
+        }
+
+        self.obstacle = obstacle;
+        self.failures = self.failures.after_failure(began);
+        self.error = Some(error.to_string());
     }
 }
 
@@ -179,13 +246,17 @@ async fn watch_liveness(
     let files = find();
     let text = target.check.to_string();
     let timing = target.timing;
+    let save_failures = |failures: Failures| save(&files.failing, &(&text, target.run, failures));
+
     let mut status = status_tx.borrow().clone();
     let mut is_first = true;
-    let save_failures = |failures: Failures| save(&files.failing, &(&text, target.run, failures));
     loop {
         let began = boot_time::now();
         let before = status.clone();
-        let timeout = before.failures.timeout(timing, began, std::mem::take(&mut is_first));
+        let timeout = before.failures.timeout(timing, began, is_first);
+        is_first = false;
+
+        // The agent may exit during the check, so keep saving how long it has waited.
         let mut running = pin!(run_check(&target.check, &find, timeout));
         let result = loop {
             match tokio::time::timeout(SAVE_INTERVAL, &mut running).await {
@@ -193,18 +264,12 @@ async fn watch_liveness(
                 Err(_) => save_failures(before.failures.if_interrupted(began, boot_time::now())),
             }
         };
+
         let now = boot_time::now();
         if let Err(error) = result {
-            status.obstacle = match error {
-                CheckError::NotRun(_, ExecError::NoSsh(_)) => Some(Suppressed::CannotCheck),
-                CheckError::Forbidden(..) => Some(Suppressed::Forbidden),
-                _ => None,
-            };
-            // Failures of the host do not count against the guest once the host can check again.
-            let counted = if before.obstacle == status.obstacle { before.failures } else { Failures::default() };
-            status.failures = counted.after_failure(began);
-            status.error = Some(error.to_string());
+            status.record_failure(&error, began);
             save_failures(status.failures);
+            // The network may be at fault, which the checks of the other guests show.
             if status.has_passed && status.failures.count == 1 {
                 recheck.notify_waiters();
             }
@@ -217,11 +282,12 @@ async fn watch_liveness(
             let failures = Failures::after_success(began.until(now));
             status = RunStatus { has_passed: true, passed_at: now, failures, ..RunStatus::default() };
         }
+
         status_tx.send_replace(status.clone());
-        let is_failing = |status: &RunStatus| status.has_passed && status.failures.count > 0;
-        if status.is_overdue(&target) || before.is_overdue(&target) || is_failing(&status) != is_failing(&before) {
+        if status.is_overdue(&target) || before.is_overdue(&target) || status.is_failing() != before.is_failing() {
             changes.send_modify(|count| *count += 1);
         }
+
         let pause = if status.has_passed || status.is_overdue(&target) {
             timing.interval()
         } else {

@@ -61,13 +61,16 @@ impl Readiness {
             self.failing = None;
             return self.timing.interval().max(took);
         };
+
         let (since, failures) = self.failing.map_or((began, 1), |(since, failures)| (since, failures + 1));
         self.failing = Some((since, failures));
         let failing_for = now - since;
+
         let was_ready = error.is_broken() || self.unready.as_ref().is_none_or(|unready| unready.was_ready);
         // Until its start counts as slow, it is normal that a guest is unreachable.
         let is_booting = !was_ready && error.is_unreachable() && failing_for < SLOW_START;
         let next = Unready { why: if is_booting { self.waiting.clone() } else { error.to_string() }, was_ready };
+
         let is_due = match &self.unready {
             None => match self.timing.threshold() {
                 Some(threshold) => failures >= threshold,
@@ -80,6 +83,7 @@ impl Readiness {
             self.unready = Some(next);
             self.reported_at = Some(now);
         }
+
         // Quick retries would use up a declared threshold within seconds.
         let keeps_interval = self.unready.is_none() && self.timing.threshold().is_some();
         let interval = self.timing.interval();

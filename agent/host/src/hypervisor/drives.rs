@@ -27,23 +27,29 @@ pub struct Drive {
 pub fn list(monitor: &mut Monitor, directory: &Path) -> Result<Vec<Drive>, MonitorError> {
     let nodes = monitor.execute("query-named-block-nodes", &json!({ "flat": true }))?;
     let disks = monitor.execute("query-block", &json!({}))?;
-    let drive = |disk: &Value| {
-        let inserted = disk.get("inserted")?;
-        let file = image_path(inserted["file"].as_str()?);
-        let path = directory.join(&file);
-        let mut nodes = nodes.as_array()?.iter();
-        let file_node = nodes.find(|node| node["drv"] == "file" && node["file"].as_str() == file.to_str());
-        let device = disk["device"].as_str().filter(|name| !name.is_empty());
-        Some(Drive {
-            image: path.file_name().filter(|_| path.parent() == Some(directory))?.to_str()?.to_owned(),
-            device: device.or(inserted["node-name"].as_str())?.to_owned(),
-            file_node: file_node.and_then(|node| node["node-name"].as_str()).map(str::to_owned),
-            format: inserted["drv"].as_str()?.to_owned(),
-            bytes: inserted["image"]["virtual-size"].as_u64()?,
-            is_read_only: inserted["ro"] == true,
-        })
-    };
-    Ok(all(&disks).filter_map(drive).collect())
+    Ok(all(&disks).filter_map(|disk| parse_drive(disk, &nodes, directory)).collect())
+}
+
+/// Parses one disk in the response to `query-block`. Returns `None` unless it has an image directly in `directory`.
+fn parse_drive(disk: &Value, nodes: &Value, directory: &Path) -> Option<Drive> {
+    let inserted = disk.get("inserted")?;
+    let file = image_path(inserted["file"].as_str()?);
+    let path = directory.join(&file);
+    if path.parent() != Some(directory) {
+        return None;
+    }
+
+    let file_node =
+        nodes.as_array()?.iter().find(|node| node["drv"] == "file" && node["file"].as_str() == file.to_str());
+    let device = disk["device"].as_str().filter(|name| !name.is_empty());
+    Some(Drive {
+        image: path.file_name()?.to_str()?.to_owned(),
+        device: device.or(inserted["node-name"].as_str())?.to_owned(),
+        file_node: file_node.and_then(|node| node["node-name"].as_str()).map(str::to_owned),
+        format: inserted["drv"].as_str()?.to_owned(),
+        bytes: inserted["image"]["virtual-size"].as_u64()?,
+        is_read_only: inserted["ro"] == true,
+    })
 }
 
 /// Returns the images of all disks that the guest can write, wherever they are.

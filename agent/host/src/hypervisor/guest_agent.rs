@@ -281,6 +281,7 @@ impl GuestAgent {
             if remaining.is_zero() {
                 return Err(io::Error::from(io::ErrorKind::TimedOut).into());
             }
+
             self.stream.get_ref().set_read_timeout(Some(remaining))?;
             let available = match self.stream.fill_buf() {
                 Ok([]) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
@@ -290,6 +291,7 @@ impl GuestAgent {
                 }
                 Err(error) => return Err(error.into()),
             };
+
             let length = available.iter().position(|byte| *byte == b'\n').map_or(available.len(), |at| at + 1);
             if line.len() + length > max_bytes {
                 return Err(GuestAgentError::Invalid);

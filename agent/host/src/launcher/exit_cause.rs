@@ -56,6 +56,7 @@ fn cause(exit: Exit, evidence: Evidence) -> Option<ExitCause> {
     if stop.is_some_and(|stop| stop != ExitCause::Shutdown) {
         return stop;
     }
+
     let explains_exit = |verdict: &ObservedExit| match exit {
         Exit::Exited(status) => status == 0 || verdict.cause == ExitCause::KernelPanic,
         _ => verdict.killed,
@@ -63,7 +64,7 @@ fn cause(exit: Exit, evidence: Evidence) -> Option<ExitCause> {
     match console.filter(explains_exit).map(|verdict| verdict.cause) {
         // Most runners request a shutdown with Ctrl-Alt-Del, which a guest handles as a reboot.
         Some(ExitCause::Reboot) if stop.is_some() => stop,
-        None => stop.filter(|_| exit.is_success()),
+        None if exit.is_success() => stop,
         seen => seen,
     }
 }

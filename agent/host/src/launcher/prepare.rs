@@ -69,6 +69,7 @@ pub(super) fn prepare_vm(
     if let Some(storage) = &storage {
         shared_storage::admit(run_dir, unit, storage, &launch.ids, reception.is_some())?;
     }
+    socket_access::grant_root_access(run_dir, &launch.runner, work_dir, &launch.ids);
     launch.become_vm_user()?;
 
     launch.check_shares()?;
@@ -180,10 +181,8 @@ impl<'a> Launch<'a> {
 
     /// Drops root, and removes the descriptor links that an earlier run has left in the working directory.
     fn become_vm_user(&self) -> Result<(), LauncherError> {
-        let work_dir = &self.installed.work_dir;
-        socket_access::grant_root_access(self.run_dir, &self.runner, work_dir, &self.ids);
         self.ids.drop_privileges().map_err(|source| self.account_error(source))?;
-        fd_link::remove_all(work_dir).map_err(|source| self.work_dir_error(source))
+        fd_link::remove_all(&self.installed.work_dir).map_err(|source| self.work_dir_error(source))
     }
 
     /// Checks the runner's shares as the VM user.

@@ -69,23 +69,32 @@ pub fn start(recording: Option<Recording>, console: Option<OwnedFd>, user: Uid) 
     let (from_stderr, stderr) = pipe()?;
     let sources =
         vec![Source::new(Stream::Stdout, from_stdout, console)?, Source::new(Stream::Stderr, from_stderr, None)?];
+
     // Only the owner of a pipe can open it again, as `> /dev/stdout` does.
-    [&stdout, &stderr].into_iter().try_for_each(|output| rustix::fs::fchown(output, Some(user), None))?;
+    for output in [&stdout, &stderr] {
+        rustix::fs::fchown(output, Some(user), None)?;
+    }
     let outputs = Outputs { stdout, stderr };
+
     if let Some(child) = fork()? {
         let status = waitpid(Some(child), WaitOptions::empty())?.and_then(|(_, status)| status.exit_status());
         return if status == Some(0) { Ok(outputs) } else { Err(io::Error::other("cannot fork the recorder")) };
     }
+
+    // This is the child. If it kept the writing ends open, the recorder would never see the end of the output.
     drop(outputs);
     #[allow(unsafe_code, reason = "ignoring a signal installs no handler")]
     unsafe {
         libc::signal(libc::SIGTERM, libc::SIG_IGN);
     }
+
     // The recorder stays root so that the task cannot signal it, but needs no capability. Its name appears in the
     // journal, where it must differ from the agent's. Neither is a reason to lose the output.
     let none = CapabilitySet::empty();
     let _ = set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none });
     let _ = set_name(c"task-output");
+
+    // The second fork orphans the recorder, so that it is not a child of the command.
     let forked = fork();
     if matches!(forked, Ok(None)) {
         record(sources, recording);
@@ -106,12 +115,14 @@ fn fork() -> io::Result<Option<Pid>> {
 fn record(mut sources: Vec<Source>, mut recording: Option<Recording>) {
     let mut buffer = vec![0; MAX_FRAME_BYTES];
     let mut end = End::Complete;
+
     while !sources.is_empty() {
         let mut polled: Vec<_> = sources.iter().map(|source| PollFd::new(&source.input, PollFlags::IN)).collect();
         if poll(&mut polled, None).is_err_and(|error| error != Errno::INTR) {
             return;
         }
         let ready: Vec<_> = polled.iter().map(|file| !file.revents().is_empty()).collect();
+
         let mut ready = ready.into_iter();
         sources.retain_mut(|source| {
             if ready.next() != Some(true) {
@@ -136,6 +147,7 @@ fn record(mut sources: Vec<Source>, mut recording: Option<Recording>) {
             }
         });
     }
+
     if let Some(recording) = recording {
         recording.end(end);
     }

@@ -12,59 +12,78 @@ use crate::shared_storage::SharedStorage;
 
 /// Returns why a VM with this runner and declaration would not start, or would start without something that it needs.
 pub fn unsupported_reason(runner: &Runner, spec: &VmSpec) -> Option<String> {
-    let is_pinned = spec.host.is_some();
-    // The NixOS module lists host requirements only for a VM that it builds from `config`.
-    if !runner.devices().is_empty() && (!is_pinned || spec.uses.is_empty()) {
+    if !runner.devices().is_empty() && !allows_passthrough(spec) {
         return Some("the runner passes through a host device; declare the VM with `config` and `host`".to_owned());
     }
-    if let Some(device) = runner.usb_devices().iter().find(|device| !spec.needs.contains(&Need::Usb((*device).clone())))
-    {
-        return Some(format!("the runner uses the USB device {device}; declare the VM with `image`"));
+
+    for device in runner.usb_devices() {
+        if !spec.needs.contains(&Need::Usb(device.clone())) {
+            return Some(format!("the runner uses the USB device {device}; declare the VM with `image`"));
+        }
     }
+
     // Without the need, the VM would be placed on any host, and fail over while its old host still writes.
-    let storage = SharedStorage::of_runner(runner).ok().flatten().map(|storage| storage.mount_point);
-    if let Some(mount) = storage.filter(|mount| Need::mount_point(&spec.needs).map(Path::new) != Some(mount)) {
-        let mount = crate::shell::word(mount);
+    if let Ok(Some(storage)) = SharedStorage::of_runner(runner)
+        && Need::mount_point(&spec.needs).map(Path::new) != Some(storage.mount_point.as_path())
+    {
+        let mount = crate::shell::word(storage.mount_point);
         return Some(format!(
             "the runner uses shared storage at {mount}; declare the VM with `config` and `sharedStorage`"
         ));
     }
-    let is_served = |share: &runner::Share| {
-        let is_store_share = share.source == Path::new("/nix/store") && runner.store_share_daemon().is_some();
-        let is_shared = Need::mount_point(&spec.needs).is_some_and(|mount| share.source.starts_with(mount));
-        let is_needed = |need: &Need| matches!(need, Need::Directory(path) if share.source.starts_with(path));
-        let is_directory = runner.directory_share_daemon(share).is_some() && spec.needs.iter().any(is_needed);
-        share.socket.starts_with(shares::SOCKET_DIR)
-            && (is_pinned || is_shared || is_directory || (is_store_share && spec.shares_store))
-    };
-    if let Some(share) = runner.virtiofs_shares().into_iter().find(|share| !is_served(share)) {
+
+    if let Some(share) = runner.virtiofs_shares().into_iter().find(|share| !is_served(share, runner, spec)) {
         return Some(format!(
             "no host serves the runner's virtiofs share of {}; declare the VM with `config`, and set `host` unless \
              its shares are read-only",
             share.source.display()
         ));
     }
+
     if runner.uses_hypervisor("crosvm") && !runner.script().contains("--disable-sandbox") {
         let fix = "set microvm.crosvm.extraArgs = [ \"--disable-sandbox\" ]";
         return Some(format!("the VM's unit does not allow crosvm to create namespaces; {fix}"));
     }
+
     let macvtaps = match macvtap::from_runner(runner) {
         Ok(macvtaps) => macvtaps,
         Err(error) => return Some(error.to_string()),
     };
-    let has_link = |macvtap: &macvtap::Macvtap| {
-        if macvtap.is_passthru() {
-            is_pinned && !spec.uses.is_empty()
-        } else {
-            is_pinned || spec.needs.contains(&Need::Link(macvtap.link.clone()))
-        }
-    };
-    macvtaps.iter().find(|macvtap| !has_link(macvtap)).map(|macvtap| {
-        format!(
+    if let Some(macvtap) = macvtaps.iter().find(|macvtap| !has_link(macvtap, spec)) {
+        return Some(format!(
             "macvtap {} requires the host interface {}; declare the VM with `config`, and set `host` for passthru mode",
             macvtap.name, macvtap.link
-        )
-    })
+        ));
+    }
+
+    None
+}
+
+/// Returns whether a VM is pinned to a host and lists what it uses there. The NixOS module lists that only for a VM
+/// that it builds from `config`.
+fn allows_passthrough(spec: &VmSpec) -> bool {
+    spec.host.is_some() && !spec.uses.is_empty()
+}
+
+/// Returns whether the VM's host will serve a virtiofs share.
+fn is_served(share: &runner::Share, runner: &Runner, spec: &VmSpec) -> bool {
+    let is_pinned = spec.host.is_some();
+    let is_store_share = share.source == Path::new("/nix/store") && runner.store_share_daemon().is_some();
+    let is_on_shared_storage = Need::mount_point(&spec.needs).is_some_and(|mount| share.source.starts_with(mount));
+    let is_needed_directory = runner.directory_share_daemon(share).is_some()
+        && spec.needs.iter().any(|need| matches!(need, Need::Directory(path) if share.source.starts_with(path)));
+
+    share.socket.starts_with(shares::SOCKET_DIR)
+        && (is_pinned || is_on_shared_storage || is_needed_directory || (is_store_share && spec.shares_store))
+}
+
+/// Returns whether the declaration gives the VM the host interface that a macvtap uses.
+fn has_link(macvtap: &macvtap::Macvtap, spec: &VmSpec) -> bool {
+    if macvtap.is_passthru() {
+        allows_passthrough(spec)
+    } else {
+        spec.host.is_some() || spec.needs.contains(&Need::Link(macvtap.link.clone()))
+    }
 }
 
 #[cfg(test)]

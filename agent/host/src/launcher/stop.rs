@@ -55,22 +55,27 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
         Err(rustix::io::Errno::SRCH) => return Ok(()),
         Err(error) => return Err(wait_error(pid)(error.into())),
     };
+
     if !await_release(run_dir, id, &main).map_err(wait_error(pid))? {
         return Ok(());
     }
+
     let timeout = installed.unit.stop_timeout();
     let extension = format!("EXTEND_TIMEOUT_USEC={}", (timeout + STOP_TIMEOUT_MARGIN).as_micros());
     // If this fails, the unit's own timeout applies.
     let _ = sd_notify::notify(&[NotifyState::Custom(&extension)]);
+
     // A full run directory must not prevent a clean shutdown.
     let record = StopRecord::create(&run_dir.vm_run(id).stop());
     let record = record.inspect_err(|error| eprintln!("blixard launcher: {}", blixard_sys::error_chain(error))).ok();
+
     let deadline = Instant::now() + timeout;
     let resumed =
         Connection::open(run_dir, id).and_then(|mut guest| Holds::of(run_dir, id).override_for_stop(&mut guest));
     if let Err(error) = resumed {
         eprintln!("blixard launcher: cannot ensure that {id} is resumed before shutdown: {error}");
     }
+
     let outcome = shut_down(&installed, pid, &main, deadline);
     let cause = *outcome.as_ref().unwrap_or(&ExitCause::NoShutdownRequest);
     if cause != ExitCause::Shutdown {
@@ -79,6 +84,7 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
             eprintln!("blixard launcher: cannot record why {id} stopped: {error}");
         }
     }
+
     if cause == ExitCause::StopTimeout {
         kill(&main).map_err(wait_error(pid))?;
     }
@@ -119,29 +125,40 @@ fn wait_error(pid: Pid) -> impl Fn(io::Error) -> LauncherError {
 
 /// Drops privileges to the VM user, and requests a shutdown by every method that the hypervisor supports.
 fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instant) -> Result<ExitCause, LauncherError> {
-    let id = &installed.unit.instance;
-    let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP));
-    ids.and_then(|ids| ids.drop_privileges())
-        .map_err(|source| LauncherError::Account { name: id.to_string(), source })?;
+    AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
+        .and_then(|ids| ids.drop_privileges())
+        .map_err(|source| LauncherError::Account { name: installed.unit.instance.to_string(), source })?;
+
     // Adopt the processes that microvm-shutdown orphans, so that they can be reaped.
     set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| wait_error(pid)(error.into()))?;
+
     let runner = Runner::of(&installed.unit.runner);
     let is_qemu = runner.uses_hypervisor("qemu");
     let program = runner.shutdown_program();
-    let mut command = Command::new(&program);
-    command.current_dir(&installed.work_dir).env("MAINPID", pid.as_raw_nonzero().to_string());
-    command.env_remove("NOTIFY_SOCKET").process_group(0);
     let mut by_agent = runner.has_guest_agent().then(|| AgentShutdown::new(&installed.work_dir));
+
     let request = || {
-        by_agent.iter_mut().for_each(AgentShutdown::request);
+        if let Some(by_agent) = &mut by_agent {
+            by_agent.request();
+        }
         // Use QMP first: QEMU serves one client at a time, and the script may stay connected.
-        let control = is_qemu.then(|| ControlSocket::of(installed)).flatten();
-        let is_delivered = control.is_some_and(|control| control.power_down().is_ok());
-        let script = program.exists().then(|| command.spawn()).transpose();
-        let script = script.map_err(|source| LauncherError::Execute { program: program.clone(), source })?;
+        let is_delivered = is_qemu && ControlSocket::of(installed).is_some_and(|control| control.power_down().is_ok());
+        let script = spawn_script(&program, &installed.work_dir, pid)?;
         Ok(ShutdownRequest { is_delivered, script })
     };
     wait_for_main(main, deadline, request, wait_error(pid))
+}
+
+/// Starts the runner's `microvm-shutdown` in its own process group. Returns `None` if the runner has no such script.
+fn spawn_script(program: &Path, work_dir: &Path, main: Pid) -> Result<Option<Child>, LauncherError> {
+    if !program.exists() {
+        return Ok(None);
+    }
+
+    let mut command = Command::new(program);
+    command.current_dir(work_dir).env("MAINPID", main.as_raw_nonzero().to_string());
+    command.env_remove("NOTIFY_SOCKET").process_group(0);
+    command.spawn().map(Some).map_err(|source| LauncherError::Execute { program: program.to_owned(), source })
 }
 
 /// A shutdown through qemu-guest-agent, which also works if the guest is frozen or ignores its power button.

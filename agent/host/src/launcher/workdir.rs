@@ -17,7 +17,7 @@ use crate::volumes::VolumeDir;
 
 /// Deletes all of an instance's files except its volumes, unless the instance has been placed on this host again.
 ///
-/// The agent writes an instance's file before it starts the unit, and [`repair_ownership`] waits for the lock. A start
+/// The agent writes an instance's file before it starts the unit, and `repair_ownership` waits for the lock. A start
 /// therefore either cancels the purge or runs after it.
 ///
 /// # Errors

@@ -41,7 +41,7 @@ pub struct NetworkStatus {
     pub filtered_taps: BTreeSet<u32>,
     /// Why the anti-spoofing rules are not installed.
     pub filter_error: Option<String>,
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<SpoofingAttempt>,
     /// `None` without services.
     pub services: Option<ServiceReport>,
     pub service_faults: BTreeMap<VmName, ServiceFault>,
@@ -110,7 +110,7 @@ pub struct FirewallStatus {
 
 impl FirewallStatus {
     pub fn installed_checks(&self) -> Option<Hash> {
-        self.checks.filter(|_| self.error.is_none())
+        if self.error.is_none() { self.checks } else { None }
     }
 }
 
@@ -143,7 +143,7 @@ impl Forgery {
 
 /// The latest forgery of one kind on one tap.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attempt {
+pub struct SpoofingAttempt {
     pub instance: InstanceId,
     pub forgery: Forgery,
     pub ip: IpAddr,

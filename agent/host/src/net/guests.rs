@@ -96,7 +96,11 @@ pub fn taps(unit: &VmUnit) -> Taps {
 /// Returns the private network of a tap. A bridge that only has such a name belongs to a LAN.
 pub fn private_network(taps: &Taps, tap: &str) -> Option<NetworkName> {
     let bridge = taps.bridge(tap, None)?;
-    NetworkName::of_bridge(bridge).filter(|_| is_private(bridge) || link::index(bridge).is_none())
+    let network = NetworkName::of_bridge(bridge)?;
+    if !is_private(bridge) && link::index(bridge).is_some() {
+        return None;
+    }
+    Some(network)
 }
 
 /// Returns why rules on its taps cannot confine a guest.

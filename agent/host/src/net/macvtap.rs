@@ -88,15 +88,13 @@ pub(crate) fn delete(runner: &Runner) -> Result<(), MacvtapError> {
 impl Macvtap {
     /// Parses a line of the list. Its fields become arguments of a command that runs as root.
     fn parse(text: &str) -> Option<Self> {
-        let is_name = |name: &str| {
-            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-            name.len() <= 15 && name.bytes().all(is_allowed) && !name.starts_with(['-', '.'])
-        };
-        let is_octet = |octet: &str| octet.len() == 2 && octet.bytes().all(|byte| byte.is_ascii_hexdigit());
         let [name, mac, link, mode] = text.split_whitespace().collect::<Vec<_>>()[..] else { return None };
         let mode = MODES.into_iter().find(|known| *known == mode)?;
-        let is_valid = is_name(name) && is_name(link) && mac.len() == 17 && mac.split(':').all(is_octet);
-        is_valid.then(|| Self { name: name.to_owned(), mac: mac.to_ascii_lowercase(), link: link.to_owned(), mode })
+        if !is_link_name(name) || !is_link_name(link) || !is_mac_address(mac) {
+            return None;
+        }
+
+        Some(Self { name: name.to_owned(), mac: mac.to_ascii_lowercase(), link: link.to_owned(), mode })
     }
 
     /// Returns whether this interface takes its link away from the host.
@@ -147,6 +145,19 @@ impl Macvtap {
         }
         Ok(())
     }
+}
+
+/// Returns whether `name` is valid for a link, and is safe as an argument of `ip` and as a part of a path.
+fn is_link_name(name: &str) -> bool {
+    name.len() <= 15
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && !name.starts_with(['-', '.'])
+}
+
+/// Returns whether `text` is six pairs of hexadecimal digits, separated by colons.
+fn is_mac_address(text: &str) -> bool {
+    text.len() == 17
+        && text.split(':').all(|octet| octet.len() == 2 && octet.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 fn ip(arguments: &[&str]) -> Result<(), MacvtapError> {

@@ -44,32 +44,49 @@ impl Cache {
 
     /// Splits the stream into one archive for each path, using the listed sizes.
     pub async fn receive(&self, mut archives: Archives, paths: &[&PathInfo]) -> Result<(), FetchError> {
-        let failed = |error: io::Error| self.cannot_write(&error);
+        // A chunk may span several archives, so its remainder carries over to the next path.
         let mut chunk = Vec::new();
         for listed in paths {
-            let file = File::create(self.0.join(format!("{}.nar", listed.digest()))).await.map_err(failed)?;
-            let mut file = BufWriter::with_capacity(BUFFER, file);
-            let mut left = listed.size;
-            while left > 0 {
-                if chunk.is_empty() {
-                    let ended = || FetchError::Mismatch(format!("the received copy of {} does not match", listed.path));
-                    chunk = next(&mut archives).await?.ok_or_else(ended)?;
-                }
-                let taken = chunk.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-                file.write_all(&chunk[..taken]).await.map_err(failed)?;
-                chunk.drain(..taken);
-                left -= taken as u64;
-            }
-            file.flush().await.map_err(failed)?;
+            self.write_archive(listed, &mut archives, &mut chunk).await?;
             let narinfo = self.0.join(format!("{}.narinfo", listed.digest()));
-            fs::write(narinfo, listed.narinfo()).await.map_err(failed)?;
+            fs::write(narinfo, listed.narinfo()).await.map_err(|error| self.cannot_write(&error))?;
         }
+
         if !chunk.is_empty() || next(&mut archives).await?.is_some() {
             return Err(FetchError::Mismatch(
                 "the received copy is larger than this host's configuration specifies".to_owned(),
             ));
         }
         Ok(())
+    }
+
+    /// Writes the archive of one path, first from `chunk` and then from the stream. Leaves the unused bytes in `chunk`.
+    async fn write_archive(
+        &self,
+        listed: &PathInfo,
+        archives: &mut Archives,
+        chunk: &mut Vec<u8>,
+    ) -> Result<(), FetchError> {
+        let failed = |error: io::Error| self.cannot_write(&error);
+        let file = File::create(self.0.join(format!("{}.nar", listed.digest()))).await.map_err(failed)?;
+        let mut file = BufWriter::with_capacity(BUFFER, file);
+
+        let mut remaining = listed.size;
+        while remaining > 0 {
+            if chunk.is_empty() {
+                let Some(received) = next(archives).await? else {
+                    return Err(FetchError::Mismatch(format!("the received copy of {} does not match", listed.path)));
+                };
+                *chunk = received;
+            }
+
+            let taken = chunk.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            file.write_all(&chunk[..taken]).await.map_err(failed)?;
+            chunk.drain(..taken);
+            remaining -= taken as u64;
+        }
+
+        file.flush().await.map_err(failed)
     }
 
     fn cannot_write(&self, error: &io::Error) -> FetchError {

@@ -129,31 +129,33 @@ impl PeerFetcher {
         closure: &[&PathInfo],
         mut history: MutexGuard<'_, FetchHistory>,
     ) -> Result<(), String> {
-        let mut reasons = Vec::new();
         let mut names = peers.names().await?;
         // Spread runners across peers, and start each retry with a different peer.
         let first = runner.as_str().bytes().map(usize::from).sum::<usize>() + history.failures;
         let first = first % names.len().max(1);
         names.rotate_left(first);
+
+        let mut reasons = Vec::new();
         for host in names {
-            let of = (host, runner.clone());
-            let reason = if let Some((_, reason)) = history.mismatches.get(&of) {
+            let key = (host.clone(), runner.clone());
+            let reason = if let Some((_, reason)) = history.mismatches.get(&key) {
                 reason.clone()
             } else {
                 // A previous peer may have sent some paths before it failed.
                 let missing = nix.missing(closure).await?;
-                match self.copy(nix, peers, &of.0, runner, &missing).await {
+                match self.copy(nix, peers, &host, runner, &missing).await {
                     Ok(()) => return Ok(()),
                     Err(FetchError::Local(reason)) => return Err(reason),
                     Err(FetchError::Transient(reason)) => reason,
                     Err(FetchError::Mismatch(reason)) => {
-                        history.mismatches.insert(of.clone(), (Instant::now(), reason.clone()));
+                        history.mismatches.insert(key, (Instant::now(), reason.clone()));
                         reason
                     }
                 }
             };
-            reasons.push(format!("{}: {reason}", of.0));
+            reasons.push(format!("{host}: {reason}"));
         }
+
         history.failures += 1;
         Err(if reasons.is_empty() { "no other host is available".to_owned() } else { reasons.join("; ") })
     }

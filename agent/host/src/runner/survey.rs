@@ -45,6 +45,7 @@ impl Survey {
     pub fn of(runner: &Runner, toplevel: &Path) -> Self {
         let arguments = runner.script().option_values();
         let mut survey = Self::default();
+
         for (option, value) in &arguments {
             let outside_store = images(option, value).into_iter().filter(|image| !Path::new(image).starts_with(STORE));
             survey.images.extend(outside_store);
@@ -53,21 +54,14 @@ impl Survey {
         survey.shares.extend(runner.virtiofs_shares().iter().map(|share| share.source.display().to_string()));
         survey.shares.retain(|source| !source.is_empty() && Path::new(source) != Path::new(STORE));
         survey.shares.sort();
+
         survey.devices = runner.devices();
         survey.taps = runner.tap_names().unwrap_or_default().split_whitespace().map(str::to_owned).collect();
 
         let systems = systems(runner, toplevel, &arguments);
         survey.writable_shares = writable_shares(runner, &arguments, &systems);
-        let etc = |name| systems.iter().flat_map(|system| read_lines(&system.join("etc").join(name))).next();
-        survey.host_name = etc("hostname").or_else(|| host_name(runner));
-        let mut smbios = arguments.iter().filter(|(option, _)| option == "-smbios");
-        let uuid = smbios.find_map(|(_, value)| field(value, "uuid=")).map(|uuid| uuid.replace('-', ""));
-        let is_id = |id: &String| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        survey.machine_id = match etc("machine-id").filter(is_id).or(uuid.filter(is_id)) {
-            Some(id) => Some(GuestMachineId::Found(id)),
-            None if !systems.is_empty() => None,
-            None => survey.host_name.as_deref().map(|name| GuestMachineId::Assumed(default_machine_id(name))),
-        };
+        survey.host_name = etc_line(&systems, "hostname").or_else(|| host_name(runner));
+        survey.machine_id = machine_id(&systems, &arguments, survey.host_name.as_deref());
         survey
     }
 }
@@ -78,6 +72,28 @@ fn systems(runner: &Runner, toplevel: &Path, arguments: &[(String, String)]) -> 
     let booted = parameters.filter_map(|parameter| parameter.strip_prefix("init=")?.strip_suffix("/init"));
     let linked = [runner.path().join(SYSTEM), toplevel.to_owned()];
     linked.into_iter().chain(booted.map(PathBuf::from)).filter(|system| system.is_dir()).collect()
+}
+
+/// Returns the first line of the guest's `/etc/NAME`, from the first of `systems` that has one.
+fn etc_line(systems: &[PathBuf], name: &str) -> Option<String> {
+    systems.iter().flat_map(|system| read_lines(&system.join("etc").join(name))).next()
+}
+
+/// Returns the machine id in the guest's system, or else the SMBIOS UUID among the hypervisor's arguments.
+fn machine_id(systems: &[PathBuf], arguments: &[(String, String)], host_name: Option<&str>) -> Option<GuestMachineId> {
+    let mut smbios = arguments.iter().filter(|(option, _)| option == "-smbios");
+    let uuid = smbios.find_map(|(_, value)| field(value, "uuid=")).map(|uuid| uuid.replace('-', ""));
+    for id in [etc_line(systems, "machine-id"), uuid].into_iter().flatten() {
+        if id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Some(GuestMachineId::Found(id));
+        }
+    }
+
+    // A readable system would have shown its id, so the default is assumed only if this host can read no system.
+    if !systems.is_empty() {
+        return None;
+    }
+    Some(GuestMachineId::Assumed(default_machine_id(host_name?)))
 }
 
 /// Returns the host name in the runner's store path, `HASH-microvm-HYPERVISOR-NAME`.

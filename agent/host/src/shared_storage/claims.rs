@@ -40,12 +40,14 @@ fn add(storage: &SharedStorage, run: &Record) -> Result<Vec<Claim>, StorageError
     if images.is_empty() {
         return Ok(Vec::new());
     }
+
     let directory = directory(storage);
     let failed = |cause| StorageError::Access { path: directory.clone(), cause };
     fs::create_dir_all(&directory).map_err(failed)?;
     for image in images.keys() {
         File::create(directory.join(format!("{image}.{}", run.name()))).map_err(failed)?;
     }
+
     let mut others = list(&directory).map_err(failed)?;
     others.retain(|claim| images.contains_key(&claim.image) && claim.run != run.name());
     if let Some(other) = others.iter().find(|claim| claim.instance() != run.instance.to_string()) {
@@ -54,6 +56,7 @@ fn add(storage: &SharedStorage, run: &Record) -> Result<Vec<Claim>, StorageError
         let user = other.instance().to_owned();
         return Err(StorageError::InUse { image, user, claim: other.path.clone() });
     }
+
     durable::sync_directory(&directory).map_err(failed)?;
     Ok(others)
 }

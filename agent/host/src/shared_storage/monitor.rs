@@ -41,9 +41,13 @@ pub fn space(run_dir: &RunDir, mount_point: &Path) -> Option<Space> {
     run_dir::read(&heartbeat(run_dir, mount_point).with_extension("space")).ok()?
 }
 
+/// Publishes a measurement of the storage, unless it is missing or unchanged.
 fn publish_space(run_dir: &RunDir, mount_point: &Path, measured: Option<Space>) -> Result<(), run_dir::FileError> {
-    let changed = measured.filter(|_| measured != space(run_dir, mount_point));
-    changed.map_or(Ok(()), |space| run_dir::write(&heartbeat(run_dir, mount_point).with_extension("space"), &space))
+    let Some(measured) = measured else { return Ok(()) };
+    if space(run_dir, mount_point) == Some(measured) {
+        return Ok(());
+    }
+    run_dir::write(&heartbeat(run_dir, mount_point).with_extension("space"), &measured)
 }
 
 /// Publishes the storage's id and then the heartbeat, so that no host offers a mount whose id is not known yet.
@@ -66,33 +70,23 @@ fn heartbeat(run_dir: &RunDir, mount_point: &Path) -> PathBuf {
 pub fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) -> io::Result<()> {
     let ids = AccountIds::lookup(account, Some(KVM_GROUP)).map_err(io::Error::other)?;
     ids.join_groups().map_err(io::Error::other)?;
-    // The storage may map root to an unprivileged user.
-    let as_user = |action: &dyn Fn() -> Result<(), StorageError>| {
-        ids.with_user(action).map_err(io::Error::other)?.map_err(io::Error::other)
-    };
-    let sync_ended = || {
-        release_ended(run_dir, &cgroup_root(), mount_point, |storage, run| {
-            as_user(&|| {
-                check_mount(mount_point)?;
-                sync(storage)?;
-                claims::release(storage, run)
-            })
-        })
-    };
+
     if once {
         // At shutdown, a share's daemon exits a moment after its hypervisor, and nobody would sync afterwards.
-        while sync_ended()? == Pending::Daemons {
+        while sync_ended(run_dir, mount_point, &ids)? == Pending::Daemons {
             std::thread::sleep(RECORD_INTERVAL);
         }
         return Ok(());
     }
+
     let mut next_probe = now();
     let mut probe_log = FailureLog::default();
     let mut sync_log = FailureLog::default();
     loop {
-        sync_log.note("sync writes to", mount_point, sync_ended().map(drop));
+        sync_log.note("sync writes to", mount_point, sync_ended(run_dir, mount_point, &ids).map(drop));
+
         if now() >= next_probe {
-            let probed = as_user(&|| check_mount(mount_point));
+            let probed = as_user(&ids, || check_mount(mount_point));
             let written = if probed.is_ok() {
                 // A full storage may have no id. The launcher then refuses it if the cluster expects one.
                 let id = ids.with_user(|| identity::read_or_create(mount_point)).map_err(io::Error::other)?;
@@ -104,8 +98,25 @@ pub fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) 
             probe_log.note("use", mount_point, probed.and(written.map_err(io::Error::other)));
             next_probe = now().after(PROBE_INTERVAL);
         }
+
         std::thread::sleep(RECORD_INTERVAL);
     }
+}
+
+/// Syncs the writes of the runs on this mount that have ended, and releases their claims and records.
+fn sync_ended(run_dir: &RunDir, mount_point: &Path, ids: &AccountIds) -> io::Result<Pending> {
+    release_ended(run_dir, &cgroup_root(), mount_point, |storage, run| {
+        as_user(ids, || {
+            check_mount(mount_point)?;
+            sync(storage)?;
+            claims::release(storage, run)
+        })
+    })
+}
+
+/// Runs `action` as the VM user, because the storage may map root to an unprivileged user.
+fn as_user(ids: &AccountIds, action: impl FnOnce() -> Result<(), StorageError>) -> io::Result<()> {
+    ids.with_user(action).map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
 /// Logs each failure once.

@@ -48,32 +48,48 @@ impl SharedStorage {
     /// Checks that the runner will not replace data with an empty image. Call it as the VM user, as the last step that
     /// can fail: once the instance has had a directory, missing images are an error on every host.
     pub(crate) fn prepare(&self, id: &InstanceId, work_dir: &Path) -> Result<(), StorageError> {
-        let failed = |path: &Path, cause| StorageError::Access { path: path.to_owned(), cause };
-        let is_created = |path: &Path| self.images.iter().any(|image| image.auto_create && image.path == path);
-        for path in self.paths().filter(|path| !is_created(path)) {
-            // The daemon of a share runs as root, and may reach what the VM user cannot.
-            if let Some(cause) = fs::metadata(path).err().filter(|error| error.kind() == io::ErrorKind::NotFound) {
-                return Err(failed(path, cause));
+        let (auto_created, required): (Vec<_>, Vec<_>) = self.paths().partition(|path| self.is_auto_created(path));
+
+        for path in required {
+            // The daemon of a share runs as root and may reach what the VM user cannot, so only a missing path is an
+            // error.
+            if let Err(cause) = fs::metadata(path)
+                && cause.kind() == io::ErrorKind::NotFound
+            {
+                return Err(StorageError::Access { path: path.clone(), cause });
             }
         }
-        if !self.images.iter().any(|image| image.auto_create) {
+        if auto_created.is_empty() {
             return Ok(());
         }
+
         let is_new = self.register(id)?;
-        let mut confirmed = Vec::new();
-        for path in self.paths().filter(|path| is_created(path)) {
+        let mut empty_images = Vec::new();
+        for path in auto_created {
             let local = work_dir.join(path.file_name().unwrap_or_default());
             match fs::metadata(path) {
-                Ok(file) if file.is_file() && file.len() == 0 => confirmed.push(path),
+                Ok(file) if file.is_file() && file.len() == 0 => empty_images.push(path),
                 Ok(_) => {}
-                Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(path, cause)),
+                Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+                    return Err(StorageError::Access { path: path.clone(), cause });
+                }
                 Err(_) if local.is_file() => return Err(StorageError::StillLocal { local, shared: path.clone() }),
                 Err(_) if is_new => {}
                 Err(_) => return Err(StorageError::Missing(path.clone())),
             }
         }
-        // The runner formats only images that do not exist.
-        confirmed.into_iter().try_for_each(|path| fs::remove_file(path).map_err(|cause| failed(path, cause)))
+
+        // An empty file confirms that the image may be created again. Remove it, because the runner formats only images
+        // that do not exist.
+        for path in empty_images {
+            fs::remove_file(path).map_err(|cause| StorageError::Access { path: path.clone(), cause })?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the runner creates the image at `path` if it is missing.
+    fn is_auto_created(&self, path: &Path) -> bool {
+        self.images.iter().any(|image| image.auto_create && image.path == path)
     }
 
     /// Creates an instance's directory and its marker. Returns whether the storage had neither.

@@ -132,23 +132,26 @@ async fn forward_lines(
     to: &mpsc::Sender<Result<Line, JournalError>>,
 ) -> Result<(), JournalError> {
     let mut entries = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
+
     // With both a limit and a start time, the newest lines are known only after all have been read.
-    let limit = query.newest.filter(|_| query.since > 0 && !query.follow).map(|lines| lines as usize);
+    let limit = if query.since > 0 && !query.follow { query.newest } else { None };
     let mut newest = VecDeque::new();
     while let Some(entry) = entries.next_line().await.map_err(JournalError::Read)? {
         let Some(line) = query.line(&entry) else { continue };
         if let Some(limit) = limit {
             newest.push_back(line);
-            newest.drain(..newest.len().saturating_sub(limit));
+            newest.drain(..newest.len().saturating_sub(limit as usize));
         } else if to.send(Ok(line)).await.is_err() {
             return Ok(());
         }
     }
+
     for line in newest {
         if to.send(Ok(line)).await.is_err() {
             return Ok(());
         }
     }
+
     let Output { status, stderr, .. } = child.wait_with_output().await.map_err(JournalError::Read)?;
     if status.success() {
         return Ok(());
@@ -164,12 +167,19 @@ impl LogQuery {
         let mut arguments = ["--output=json", "--all", "--merge", "--quiet", "--no-pager"].map(str::to_owned).to_vec();
         arguments.push(format!("_MACHINE_ID={machine}"));
         arguments.push("--output-fields=MESSAGE,UNIT,OBJECT_SYSTEMD_UNIT,_SYSTEMD_UNIT".to_owned());
-        // Given both options, journalctl would print the oldest lines after that time.
-        arguments.push(match self.newest.filter(|_| self.since == 0) {
-            Some(lines) => format!("--lines={lines}"),
-            None => format!("--since=@{}", self.since / 1_000_000),
-        });
-        arguments.extend(self.follow.then(|| "--follow".to_owned()));
+
+        // Given both options, journalctl would print the oldest lines after that time, so it gets only one of them.
+        if self.since == 0
+            && let Some(lines) = self.newest
+        {
+            arguments.push(format!("--lines={lines}"));
+        } else {
+            arguments.push(format!("--since=@{}", self.since / 1_000_000));
+        }
+
+        if self.follow {
+            arguments.push("--follow".to_owned());
+        }
         arguments.extend(self.units().map(|(unit, _)| format!("--unit={unit}")));
         arguments
     }

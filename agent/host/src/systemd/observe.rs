@@ -33,62 +33,94 @@ pub const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
 /// job id, job type and job path.
 type Row = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
+/// A VM's unit that systemd has loaded.
+struct LoadedVm {
+    instance: InstanceId,
+    phase: UnitPhase,
+    object: OwnedObjectPath,
+}
+
 /// Observes this host's units, files and GC roots. The reads are not atomic, so a concurrent change shows up in the
 /// next observation.
 pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result<Observed, UnitsError> {
+    let mut observed = Observed::default();
+    let loaded_vms = add_loaded_units(bus, &mut observed).await?;
+
+    let roots = nix.roots().await.map_err(|source| UnitsError::Roots { source })?;
+    add_root_owners(&roots, &mut observed);
+
+    observed.holds = crate::migration::holds(run_dir);
+    add_file_owners(run_dir, &mut observed)?;
+
+    read_vm_files(run_dir, &mut observed);
+    observed.unnotified = unnotified(bus, &loaded_vms, &observed).await?;
+    observed.faults = read::<TapFaults>(&run_dir.taps()).unwrap_or_default();
+
+    for (id, task) in &mut observed.tasks {
+        task.installed = read::<InstalledTask>(&run_dir.task(*id)).map(|installed| installed.unit);
+        task.last_exit = read::<ExitRecord>(&run_dir.task_exit(*id));
+    }
+    Ok(observed)
+}
+
+/// Adds the instances and tasks whose units systemd has loaded. Returns the units of the instances.
+async fn add_loaded_units(bus: &Bus, observed: &mut Observed) -> Result<Vec<LoadedVm>, UnitsError> {
     let patterns = [VM_PREFIX, AUTO_PREFIX, TASK_PREFIX].map(|prefix| format!("{prefix}*.service"));
     let rows: Vec<Row> = bus
         .manager("ListUnitsByPatterns", &(&[""; 0][..], &patterns[..]))
         .await
         .map_err(|source| UnitsError::List { source })?;
-    let mut observed = Observed::default();
-    let mut vms = Vec::new();
+
     // Query concurrently, because a large host has hundreds of units.
     let phases = rows.iter().map(|(_, _, _, active, _, _, object, _, job, _)| phase_of(bus, object, active, job));
     let phases = try_join_all(phases).await.map_err(|source| UnitsError::List { source })?;
+
+    let mut vms = Vec::new();
     for ((name, _, _, _, sub_state, _, object, ..), phase) in rows.into_iter().zip(phases) {
         let of_vm = [VM_PREFIX, AUTO_PREFIX].into_iter().find_map(|prefix| instance_of::<InstanceId>(&name, prefix));
         if let Some(instance) = of_vm {
             if sub_state == "start" {
                 observed.booting.insert(instance.clone());
             }
-            vms.push((instance, phase, object));
+            vms.push(LoadedVm { instance, phase, object });
         } else if let Some(task) = instance_of::<TaskId>(&name, TASK_PREFIX) {
             observed.tasks.insert(task, ObservedTask { phase, ..unloaded_task() });
         } else {
             tracing::debug!(unit = name, "ignoring unit with an invalid name");
         }
     }
-    let restarts = try_join_all(vms.iter().map(|(_, _, object)| restarts(bus, object))).await?;
-    for ((instance, phase, _), restarts) in vms.iter().cloned().zip(restarts) {
-        // If an instance has two units, one is a leftover.
-        let known = observed.vms.entry(instance).or_insert_with(unloaded_vm);
+
+    let restarts = try_join_all(vms.iter().map(|vm| restarts(bus, &vm.object))).await?;
+    for (vm, restarts) in vms.iter().zip(restarts) {
+        // If an instance has two units, one is a leftover, so the first that is not inactive counts.
+        let known = observed.vms.entry(vm.instance.clone()).or_insert_with(unloaded_vm);
         if known.phase == UnitPhase::Inactive {
-            *known = ObservedVm { phase, restarts, ..unloaded_vm() };
+            *known = ObservedVm { phase: vm.phase, restarts, ..unloaded_vm() };
         }
     }
-    for root in nix.roots().await.map_err(|source| UnitsError::Roots { source })? {
+    Ok(vms)
+}
+
+/// Adds the instances and tasks that have a GC root, even if they have no unit.
+fn add_root_owners(roots: &[String], observed: &mut Observed) {
+    for root in roots {
         if let Ok(instance) = root.parse() {
             observed.vms.entry(instance).or_insert_with(unloaded_vm);
-        } else if let Some(task) = runners::task_of(&root) {
+        } else if let Some(task) = runners::task_of(root) {
             observed.tasks.entry(task).or_insert_with(unloaded_task);
         }
     }
-    observed.holds = crate::migration::holds(run_dir);
+}
+
+/// Adds the instances and tasks that have a file in the run directory or a hold, even if they have no unit.
+fn add_file_owners(run_dir: &RunDir, observed: &mut Observed) -> Result<(), UnitsError> {
     for instance in owners(&run_dir.vms())?.into_iter().chain(observed.holds.keys().cloned()) {
         observed.vms.entry(instance).or_insert_with(unloaded_vm);
     }
     for task in owners(&run_dir.tasks())? {
         observed.tasks.entry(task).or_insert_with(unloaded_task);
     }
-    read_vm_files(run_dir, &mut observed);
-    observed.unnotified = unnotified(bus, &vms, &observed).await?;
-    observed.faults = read::<TapFaults>(&run_dir.taps()).unwrap_or_default();
-    for (id, task) in &mut observed.tasks {
-        task.installed = read::<InstalledTask>(&run_dir.task(*id)).map(|installed| installed.unit);
-        task.last_exit = read::<ExitRecord>(&run_dir.task_exit(*id));
-    }
-    Ok(observed)
+    Ok(())
 }
 
 /// Adds each instance's data from the run directory.
@@ -98,10 +130,15 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
         let exit = run_dir.vm_exit(instance);
         vm.last_exit = read::<ExitRecord>(&exit);
         vm.restarts = real_restarts(vm, read::<RunRecord>(&run_dir.vm_run(instance).run()));
-        let is_own = |last: ExitRecord| vm.installed.as_ref().is_some_and(|unit| unit.generation == last.generation);
-        if vm.phase == UnitPhase::Running && vm.last_exit.is_some_and(is_own) && exited_recently(&exit) {
+
+        if vm.phase == UnitPhase::Running
+            && let Some(unit) = &vm.installed
+            && vm.last_exit.is_some_and(|last| last.generation == unit.generation)
+            && exited_recently(&exit)
+        {
             vm.phase = UnitPhase::Starting;
         }
+
         if fence::is_suspended(instance) {
             observed.paused.insert(instance.clone());
             observed.suspended.insert(instance.clone());
@@ -113,19 +150,27 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
                 observed.disk_faults.insert(instance.clone(), fault);
             }
         }
+
         if let Some(why) = vm.installed.as_ref().and_then(|unit| switch::failed_switch(run_dir, unit)) {
             observed.unready.insert(instance.clone(), Unready { why, was_ready: true });
         }
-        let now = backoff::now();
-        if let Some(ends) =
-            read::<RestartBackoff>(&run_dir.vm_backoff(instance)).filter(|ends| !ends.has_recovered(now))
-        {
-            let waits_seconds = if vm.phase == UnitPhase::Inactive { ends.remaining(now).as_secs() } else { 0 };
-            observed
-                .crash_loops
-                .insert(instance.clone(), CrashLoop { exits: ends.in_a_row, backoff_seconds: waits_seconds });
+
+        if let Some(crash_loop) = read_crash_loop(run_dir, instance, vm.phase) {
+            observed.crash_loops.insert(instance.clone(), crash_loop);
         }
     }
+}
+
+/// Returns the crash loop of an instance, unless it has none or has recovered.
+fn read_crash_loop(run_dir: &RunDir, instance: &InstanceId, phase: UnitPhase) -> Option<CrashLoop> {
+    let now = backoff::now();
+    let record = read::<RestartBackoff>(&run_dir.vm_backoff(instance))?;
+    if record.has_recovered(now) {
+        return None;
+    }
+
+    let backoff_seconds = if phase == UnitPhase::Inactive { record.remaining(now).as_secs() } else { 0 };
+    Some(CrashLoop { exits: record.in_a_row, backoff_seconds })
 }
 
 /// Returns the launcher's restart count. `run` is missing if an older launcher started the VM, or if the launcher was
@@ -177,13 +222,9 @@ fn phase(active: &str, job: &str) -> UnitPhase {
 }
 
 /// Returns the instances whose units have stopped waiting for the boot notification.
-async fn unnotified(
-    bus: &Bus,
-    units: &[(InstanceId, UnitPhase, OwnedObjectPath)],
-    observed: &Observed,
-) -> Result<BTreeSet<InstanceId>, UnitsError> {
+async fn unnotified(bus: &Bus, units: &[LoadedVm], observed: &Observed) -> Result<BTreeSet<InstanceId>, UnitsError> {
     let mut requests = Vec::new();
-    for (instance, phase, object) in units {
+    for LoadedVm { instance, phase, object } in units {
         let installed = observed.vms.get(instance).and_then(|vm| vm.installed.as_ref());
         if *phase == UnitPhase::Running && installed.is_some_and(|unit| unit.notifies && unit.ready.is_some()) {
             requests.push(async move {

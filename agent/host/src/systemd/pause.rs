@@ -24,13 +24,16 @@ impl<N: NixStore> Systemd<N> {
         if fence::is_suspended(instance) {
             return Err(UnitsError::Suspended { instance: instance.clone() });
         }
-        let unit = format!("blixard-{action}@{instance}.service");
+
         let holds = Holds::of(&self.run_dir, instance);
         let was_paused = holds.has(Hold::Operator);
         if was_paused && !paused {
-            // The agent may exit before it has set the clock. A full run directory must not prevent the resume.
+            // The agent may exit before it has set the clock, so record that the clock is behind. A failure is ignored,
+            // because a full run directory must not prevent the resume.
             _ = self.run_dir.vm_clock_behind(instance).write(&());
         }
+
+        let unit = format!("blixard-{action}@{instance}.service");
         let result = self.services.bus.job("StartUnit", &(&*unit, "replace")).await;
         self.services.bus.touch();
         match result {
@@ -44,6 +47,7 @@ impl<N: NixStore> Systemd<N> {
         if paused {
             return Ok(());
         }
+
         if holds.has(Hold::Backup) {
             return Err(UnitsError::HeldForBackup { instance: instance.clone() });
         }

@@ -144,27 +144,24 @@ impl<N: NixStore> Runners<N> {
     /// A guest may still have files of every system since its boot open, so each current runner gets a root of its own,
     /// which lasts until the guest boots another runner.
     pub async fn keep(&self, cluster: &ClusterRunners) -> Result<AbsentRunners, NixError> {
-        let prefix = |guest: &GuestRunners| format!("{GUEST_ROOT}{}_{}_", guest.instance, hash_of(&guest.booted));
-        let boots: BTreeSet<_> = cluster.guests.iter().map(prefix).collect();
-        let mut needed: BTreeMap<String, &StorePath> =
-            cluster.wanted.iter().map(|runner| (format!("{TAKEOVER_ROOT}{}", hash_of(runner)), runner)).collect();
-        for guest in &cluster.guests {
-            needed.extend([&guest.booted, &guest.current].map(|runner| (prefix(guest) + hash_of(runner), runner)));
-        }
+        let needed = needed_roots(cluster);
+        let boots: BTreeSet<_> = cluster.guests.iter().map(boot_prefix).collect();
         let roots: BTreeSet<_> = self.nix.roots().await?.into_iter().collect();
-        let is_obsolete = |root: &&String| {
-            let is_of_other_boot = || !boots.contains(root.trim_end_matches(|character| character != '_'));
-            (root.starts_with(GUEST_ROOT) && is_of_other_boot())
-                || (root.starts_with(TAKEOVER_ROOT) && !needed.contains_key(*root))
-        };
-        for root in roots.iter().filter(is_obsolete) {
-            self.nix.remove_root(root).await?;
+
+        for root in &roots {
+            let prefix = root.trim_end_matches(|character| character != '_');
+            let is_of_other_boot = root.starts_with(GUEST_ROOT) && !boots.contains(prefix);
+            let is_unwanted = root.starts_with(TAKEOVER_ROOT) && !needed.contains_key(root);
+            if is_of_other_boot || is_unwanted {
+                self.nix.remove_root(root).await?;
+            }
         }
+
         let absent = self.absent(needed.values().copied().chain(&cluster.others));
-        for (root, runner) in
-            needed.iter().filter(|(root, runner)| !roots.contains(*root) && !absent.contains_key(**runner))
-        {
-            self.nix.add_root(root, runner).await?;
+        for (root, runner) in needed {
+            if !roots.contains(&root) && !absent.contains_key(runner) {
+                self.nix.add_root(&root, runner).await?;
+            }
         }
         Ok(absent)
     }
@@ -223,6 +220,25 @@ impl<N: NixStore> Runners<N> {
     fn fetches(&self) -> MutexGuard<'_, BTreeMap<StorePath, Result<(), String>>> {
         self.fetches.lock().expect("the lock is not poisoned")
     }
+}
+
+/// Returns the runners of `cluster` that this host should keep, by the names of their roots.
+fn needed_roots(cluster: &ClusterRunners) -> BTreeMap<String, &StorePath> {
+    let mut needed = BTreeMap::new();
+    for runner in &cluster.wanted {
+        needed.insert(format!("{TAKEOVER_ROOT}{}", hash_of(runner)), runner);
+    }
+    for guest in &cluster.guests {
+        for runner in [&guest.booted, &guest.current] {
+            needed.insert(boot_prefix(guest) + hash_of(runner), runner);
+        }
+    }
+    needed
+}
+
+/// Returns the prefix of the root names for all runners that a guest has used since it booted.
+fn boot_prefix(guest: &GuestRunners) -> String {
+    format!("{GUEST_ROOT}{}_{}_", guest.instance, hash_of(&guest.booted))
 }
 
 /// Returns the part of a store path that identifies it.

@@ -82,22 +82,23 @@ impl<N: NixStore> Systemd<N> {
     /// Runs the switch and records its result. A failed switch is also recorded, because the guest has parts of the new
     /// system and a rollback must undo them.
     async fn switch_system(&self, vm: &VmUnit, before: &VmUnit) -> Result<(), UnitsError> {
+        let name = vm.instance.to_string();
+        let needs_restart = |source: LiveSwitchError| UnitsError::LiveSwitch { instance: vm.instance.clone(), source };
+
         // A VM started by an older release has no such file, and still runs the system that it booted with.
-        let file = self.run_dir.vm_booted(&vm.instance);
-        let files_of = |error| file_error(&vm.instance.to_string())(error);
-        let restart = |source: LiveSwitchError| UnitsError::LiveSwitch { instance: vm.instance.clone(), source };
-        let booted = file.read().map_err(files_of)?.unwrap_or_else(|| before.runner.clone());
-        file.write(&booted).map_err(files_of)?;
-        // The guest loads kernel modules from the booted runner for as long as it runs.
+        let booted_file = self.run_dir.vm_booted(&vm.instance);
+        let booted = booted_file.read().map_err(file_error(&name))?.unwrap_or_else(|| before.runner.clone());
+        booted_file.write(&booted).map_err(file_error(&name))?;
+
+        // The guest loads kernel modules from the booted runner for as long as it runs, so that runner needs a root
+        // too.
         self.runners.add_booted_root(&vm.instance, &booted).await?;
         self.runners.add_root(vm).await?;
-        if !own_addresses(before).eq(own_addresses(vm)) {
-            return Err(restart(NeedsRestart::BootOnly("the IP addresses").into()));
-        }
-        let switch = live_update::compare(&Runner::of(&booted), &Runner::of(&vm.runner));
-        let command = command(&switch.map_err(|why| restart(why.into()))?);
+
+        let command = switch_command(vm, before, &booted).map_err(|why| needs_restart(why.into()))?;
         let last = last_switch(&self.run_dir, vm);
         let is_rollback = last.as_ref().is_some_and(|last| last.from == vm.runner);
+
         let access = network::guest_access(&self.run_dir, &vm.instance);
         let failure = match exec::run(&access, &command, SWITCH_TIMEOUT, Connection::Dedicated).await {
             Ok(()) => None,
@@ -105,16 +106,31 @@ impl<N: NixStore> Systemd<N> {
                 tracing::warn!(instance = %vm.instance, %error, "live switch failed");
                 Some(format!("the live switch failed: {error}"))
             }
-            Err(error) => return Err(restart(LiveSwitchError::Incomplete(error))),
+            Err(error) => return Err(needs_restart(LiveSwitchError::Incomplete(error))),
         };
+
         let record = self.run_dir.vm_switch(&vm.instance);
         if is_rollback {
-            // Another try of the same update is not a rollback.
-            return run_dir::remove(&record).map_err(files_of);
+            // A record of the rollback would make another try of the same update look like a rollback too, so keep
+            // none.
+            return run_dir::remove(&record).map_err(file_error(&name));
         }
-        let from = last.filter(|last| last.failure.is_some()).map_or_else(|| before.runner.clone(), |last| last.from);
-        record.write(&LastSwitch { from, to: vm.runner.clone(), failure }).map_err(files_of)
+
+        let from = match last {
+            Some(last) if last.failure.is_some() => last.from,
+            _ => before.runner.clone(),
+        };
+        record.write(&LastSwitch { from, to: vm.runner.clone(), failure }).map_err(file_error(&name))
     }
+}
+
+/// Returns the command that switches a guest from `before` to `vm`, or why the guest must restart instead.
+fn switch_command(vm: &VmUnit, before: &VmUnit, booted: &StorePath) -> Result<String, NeedsRestart> {
+    if !own_addresses(before).eq(own_addresses(vm)) {
+        return Err(NeedsRestart::BootOnly("the IP addresses"));
+    }
+    let switch = live_update::compare(&Runner::of(booted), &Runner::of(&vm.runner))?;
+    Ok(command(&switch))
 }
 
 fn own_addresses(vm: &VmUnit) -> impl Iterator<Item = &String> {

@@ -58,32 +58,58 @@ fn prune_to(
     max_count: usize,
     now: SystemTime,
 ) -> io::Result<usize> {
-    // In either direction, so that a wrong clock cannot protect a recording for long.
-    let is_recent = |time| now.duration_since(time).unwrap_or_else(|ahead| ahead.duration()) < GRACE_PERIOD;
-    let finished = |entry: fs::DirEntry| {
-        let task = entry.file_name().to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?.parse().ok()?;
-        let metadata = entry.metadata().ok().filter(|_| !is_running(task))?;
-        let written = metadata.modified().ok()?;
-        Some((written, task, metadata.len(), is_recent(written) || metadata.accessed().is_ok_and(is_recent)))
-    };
-    let mut recordings: Vec<_> = fs::read_dir(dir)?.flatten().filter_map(finished).collect();
-    recordings.sort_unstable();
-    let mut bytes = 0;
-    let mut count = 0;
+    let mut finished = Vec::new();
+    for entry in fs::read_dir(dir)?.flatten() {
+        if let Some(recording) = StoredRecording::read(&entry, now)
+            && !is_running(recording.task)
+        {
+            finished.push(recording);
+        }
+    }
+    finished.sort_unstable_by_key(|recording| (recording.written_at, recording.task));
+
+    let mut kept_bytes = 0;
+    let mut kept_count = 0;
     let mut in_use = 0;
-    for (_, task, length, is_in_use) in recordings.into_iter().rev() {
+    for recording in finished.into_iter().rev() {
         // The newest recording always stays.
-        if count == 0 || (bytes + length <= max_bytes && count < max_count) {
-            bytes += length;
-            count += 1;
-        } else if is_in_use {
+        if kept_count == 0 || (kept_bytes + recording.bytes <= max_bytes && kept_count < max_count) {
+            kept_bytes += recording.bytes;
+            kept_count += 1;
+        } else if recording.is_in_use {
             in_use += 1;
         } else {
-            // Another process may have deleted it.
-            let _ = fs::remove_file(path(dir, task));
+            // Another process may have deleted it, so a failure is ignored.
+            let _ = fs::remove_file(path(dir, recording.task));
         }
     }
     Ok(in_use)
+}
+
+/// The file with the recording of one task.
+struct StoredRecording {
+    task: TaskId,
+    written_at: SystemTime,
+    bytes: u64,
+    /// Whether it was written or read within the grace period.
+    is_in_use: bool,
+}
+
+impl StoredRecording {
+    /// Returns the recording that a directory entry names, or `None` for any other file.
+    fn read(entry: &fs::DirEntry, now: SystemTime) -> Option<Self> {
+        let task = entry.file_name().to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?.parse().ok()?;
+        let metadata = entry.metadata().ok()?;
+        let written_at = metadata.modified().ok()?;
+        let is_in_use = is_recent(written_at, now) || metadata.accessed().is_ok_and(|read_at| is_recent(read_at, now));
+        Some(Self { task, written_at, bytes: metadata.len(), is_in_use })
+    }
+}
+
+/// Returns whether `time` is within the grace period before or after `now`. A time far in the future is not recent, so
+/// that a wrong clock cannot protect a recording for long.
+fn is_recent(time: SystemTime, now: SystemTime) -> bool {
+    now.duration_since(time).unwrap_or_else(|ahead| ahead.duration()) < GRACE_PERIOD
 }
 
 #[cfg(test)]

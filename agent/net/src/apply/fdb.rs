@@ -39,12 +39,20 @@ impl Fdb {
         let link = vxlan(network.settings.subnet);
         self.peers = directory.peers.values().map(|peer| peer.slot.tunnel_ip()).collect();
         self.link_index = link::index(&link);
-        let known = before.network.filter(|_| before.link_index == self.link_index);
-        // Any instance may have moved while the service was not running.
-        let left = known.as_ref().map_or_else(|| self.peers.clone(), |known| hosts_left(known, network));
-        if known.is_none() || before.peers != self.peers || !left.is_empty() {
-            self.update(&link, &left)?;
+
+        if before.link_index == self.link_index
+            && let Some(known) = &before.network
+        {
+            let left = hosts_left(known, network);
+            if before.peers != self.peers || !left.is_empty() {
+                self.update(&link, &left)?;
+            }
+        } else {
+            // Any instance may have moved while the service was not running, so forget what was learned about all
+            // peers.
+            self.update(&link, &self.peers)?;
         }
+
         self.network = Some(network.clone());
         Ok(())
     }

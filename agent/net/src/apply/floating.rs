@@ -6,6 +6,7 @@
 #![allow(unsafe_code, reason = "a child's alarm must be set between fork and exec")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt as _;
@@ -66,27 +67,24 @@ impl Floating {
             let shared = Arc::clone(&self.addresses);
             self.renewals = Some(thread::spawn(move || keep_renewing(&shared)));
         }
+
         let mut addresses = self.addresses.lock().expect("renewals do not panic");
         if addresses.holdings != services.holdings || addresses.links != *links {
             addresses.holdings.clone_from(&services.holdings);
             addresses.links.clone_from(links);
             addresses.renewed_at = None;
         }
+
         let result = addresses.sync();
         let held = match present() {
             Ok(held) => held,
             Err(error) => return (ServiceReport::default(), Err(error)),
         };
+
         let absent = services.holdings.iter().filter(|(ip, _)| !held.contains(ip)).map(|(_, holder)| holder);
         let released = absent.filter(|holder| holder.may_report_release(addresses.stage.as_ref(), services.epoch));
-        (
-            ServiceReport {
-                released: released.map(|holder| holder.attempt).collect(),
-                held,
-                ..ServiceReport::default()
-            },
-            result,
-        )
+        let released = released.map(|holder| holder.attempt).collect();
+        (ServiceReport { released, held, ..ServiceReport::default() }, result)
     }
 }
 
@@ -104,19 +102,17 @@ fn keep_renewing(shared: &Mutex<Addresses>) {
 impl Addresses {
     fn sync(&mut self) -> io::Result<()> {
         if self.holdings.values().any(|holder| holder.lease.is_some()) {
-            let before = self.stage.clone();
-            match send_request(&self.fence_socket, &FenceRequest::Status) {
-                Ok(FenceReply::Status(status)) => self.stage = Some(status.stage),
-                Err(FenceClientError::NoResponse { .. }) => {}
-                _ => self.stage = None,
-            }
-            self.renewed_at = self.renewed_at.filter(|_| self.stage == before);
+            self.query_fence();
         }
+
         let present = present()?;
         self.added_at.retain(|ip, _| present.contains(ip));
-        for ip in present.iter().filter(|ip| self.lifetime(**ip).is_none()) {
-            run(&format!("ip -4 address flush to {ip} label {LABEL}"), "")?;
+        for ip in &present {
+            if self.lifetime(*ip).is_none() {
+                run(&format!("ip -4 address flush to {ip} label {LABEL}"), "")?;
+            }
         }
+
         let held = self.links.iter().filter(|(ip, _)| self.lifetime(**ip).is_some());
         let links: BTreeMap<_, _> = held.map(|(ip, link)| (*ip, link.as_str())).collect();
         let is_due = self.renewed_at.is_none_or(|at| at.elapsed() >= MAX_RENEWAL_INTERVAL);
@@ -124,6 +120,7 @@ impl Addresses {
             self.renew(&links)?;
             self.renewed_at = Some(Instant::now());
         }
+
         for (ip, link) in links {
             let is_new = self.added_at.entry(ip).or_insert_with(Instant::now).elapsed() < ANNOUNCEMENT_TIME;
             if is_new && self.lifetime(ip).is_some() {
@@ -131,6 +128,20 @@ impl Addresses {
             }
         }
         Ok(())
+    }
+
+    /// Updates the fence's stage, and makes a renewal due if the stage has changed.
+    fn query_fence(&mut self) {
+        let stage = match send_request(&self.fence_socket, &FenceRequest::Status) {
+            Ok(FenceReply::Status(status)) => Some(status.stage),
+            Err(FenceClientError::NoResponse { .. }) => return,
+            _ => None,
+        };
+
+        if stage != self.stage {
+            self.stage = stage;
+            self.renewed_at = None;
+        }
     }
 
     fn lifetime(&self, ip: Ipv4Addr) -> Option<Lifetime> {
@@ -150,16 +161,21 @@ impl Addresses {
             });
         }
         let mut child = command.spawn()?;
-        let batch = links.iter().filter_map(|(ip, link)| {
-            let lifetime = match self.lifetime(*ip)? {
-                Lifetime::Forever => "forever".to_owned(),
-                Lifetime::Seconds(seconds) => seconds.to_string(),
+
+        let mut batch = String::new();
+        for (ip, link) in links {
+            let lifetime = match self.lifetime(*ip) {
+                Some(Lifetime::Forever) => "forever".to_owned(),
+                Some(Lifetime::Seconds(seconds)) => seconds.to_string(),
+                None => continue,
             };
-            Some(format!(
-                "address replace {ip}/32 dev {link} label {LABEL} valid_lft {lifetime} preferred_lft {lifetime}\n"
-            ))
-        });
-        let written = child.stdin.take().expect("stdin is piped").write_all(batch.collect::<String>().as_bytes());
+            _ = writeln!(
+                batch,
+                "address replace {ip}/32 dev {link} label {LABEL} valid_lft {lifetime} preferred_lft {lifetime}"
+            );
+        }
+        let written = child.stdin.take().expect("stdin is piped").write_all(batch.as_bytes());
+
         let output = child.wait_with_output()?;
         if output.status.success() {
             return written;

@@ -35,14 +35,17 @@ impl Networks {
     /// Returns the result of each network, including the refused ones. No link exists without its rules.
     pub fn apply(&mut self, plan: &Plan, tables: &mut Tables, steps: &mut Steps) -> NetworkResults {
         let Plan { directory, links, .. } = plan;
-        // A link that cannot be removed keeps its rules.
+
+        // No link may exist without its rules, so the rules change only if the removal of links has succeeded.
         let rules = run_batch("ip -force", &links.removals)
             .and_then(|()| tables.sync(Table::Gateways, &plan.rulesets[&Table::Gateways]));
         let rules = steps.record("prepare the private networks", rules);
+
         let tunnel = match &mut self.tunnel {
             Some(tunnel) if rules.is_ok() => steps.record("set up the tunnel", tunnel.sync(&links.tunnel, directory)),
             _ => Ok(()),
         };
+
         self.fdbs.retain(|name, _| directory.networks.contains_key(name));
         let mut results: NetworkResults =
             plan.refused.iter().map(|(name, why)| (name.clone(), Err(why.clone()))).collect();

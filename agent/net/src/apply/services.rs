@@ -1,6 +1,7 @@
 //! Installs the rules and the floating addresses of services, and derives what the host reports about them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use blixard_host::net::exchange::ServiceFault;
 use blixard_host::run_dir::RunDir;
@@ -12,7 +13,7 @@ use super::floating::Floating;
 use super::networks::NetworkResults;
 use super::nft::Tables;
 use super::run_batch;
-use super::steps::Steps;
+use super::steps::{StepResult, Steps};
 use crate::plan::Plan;
 use crate::plan::firewall::translated;
 use crate::plan::ruleset::Table;
@@ -45,63 +46,139 @@ impl Services {
         tables: &mut Tables,
         steps: &mut Steps,
     ) -> ServiceResults {
-        // A firewall's checks come before the first translation to its VM, and go after the last.
+        // No connection may bypass a firewall, so its checks come before the first translation to its VM, and go after
+        // the last.
         let checks = translated::transitional(&self.policies, &plan.directory.firewalls);
         let checked = steps.record("check translated connections", tables.sync(Table::TranslatedFirewalls, &checks));
         if checked.is_err() {
             plan.refuse_unchecked();
         }
+
         let routed = run_batch("ip -force", &plan.services.return_routes.commands);
         let routed = steps.record("route the replies of published ports", routed);
+
         let mut install = |step, table| steps.record(step, tables.sync(table, &plan.rulesets[&table]));
         let direct = install("forward connections between VMs", Table::DirectServices);
         let translated = install("translate the connections of services", Table::TranslatedServices);
-        let policies = &plan.directory.firewalls.policies;
+
         let mut firewall_error = checked.clone().err();
         if checked.is_ok() && translated.is_ok() {
             if checks != plan.rulesets[&Table::TranslatedFirewalls] {
                 firewall_error = install("remove the checks of former services", Table::TranslatedFirewalls).err();
             }
-            self.policies.clone_from(policies);
+            self.policies.clone_from(&plan.directory.firewalls.policies);
         }
-        // The rules come first, or a new holder would refuse connections. A release must work without them.
+
+        // The addresses come after the rules, or a new holder would refuse connections. They are synced even if the
+        // rules have failed, because a release must work without them.
         let directory = &plan.directory.services;
         let (mut report, held) = self.floating.sync(directory, &plan.services.floating_links);
         let held = steps.record("set up the floating addresses", held);
-        if direct.is_ok() && translated.is_ok() {
+
+        let outcome = Outcome { checked, routed, direct, translated, held };
+        if outcome.direct.is_ok() && outcome.translated.is_ok() {
             report.departed.clone_from(&directory.departures);
         }
-        let mut faults = BTreeMap::new();
-        let mut served = BTreeSet::new();
-        for (vm, local) in &plan.services.by_vm {
-            let settings = &directory.by_vm[vm].settings;
-            let unpublished =
-                translated.as_ref().err().or(checked.as_ref().err().filter(|_| policies.contains_key(vm)));
-            let network = settings.network.as_deref().and_then(|name| networks.get(name));
-            if unpublished.is_none() && network.is_none_or(Result::is_ok) {
-                served.extend(local.attachable.iter().map(|ip| (vm, *ip)));
-            }
-            let is_holder = settings.floating_addresses().iter().any(|ip| directory.holdings.contains_key(ip));
-            let error = unpublished
-                .or(direct.as_ref().err().filter(|_| settings.internal))
-                .or(held.as_ref().err().filter(|_| is_holder))
-                .or(routed.as_ref().err().filter(|_| !settings.publish.is_empty()));
-            let fault = error.cloned().map(ServiceFault::Failed).or_else(|| local.fault.clone());
-            faults.extend(fault.map(|fault| (vm.clone(), fault)));
-        }
-        // The holder of a shared address must serve all of its VMs.
-        report.attached = directory.floating_addresses().collect();
-        for (vm, service) in &directory.by_vm {
-            for ip in service.settings.floating_addresses().into_iter().filter(|ip| !served.contains(&(vm, *ip))) {
-                report.attached.remove(&ip);
-            }
-        }
+        report.attached = outcome.attached_addresses(plan, networks);
+
         let is_idle = *directory == ServiceDirectory::default() && report == ServiceReport::default();
         ServiceResults {
             report: (!is_idle).then_some(report),
-            faults,
+            faults: outcome.faults(plan),
             firewall_error,
-            is_translating: translated.is_ok(),
+            is_translating: outcome.translated.is_ok(),
         }
+    }
+}
+
+/// The result of each step that services depend on.
+struct Outcome {
+    /// The firewalls' checks of translated connections.
+    checked: StepResult,
+    /// The routes for the replies of published ports.
+    routed: StepResult,
+    /// The forwarding of connections between VMs.
+    direct: StepResult,
+    /// The translation of all other connections.
+    translated: StepResult,
+    /// The floating addresses.
+    held: StepResult,
+}
+
+impl Outcome {
+    /// Returns the fault of each service that has one. A failed step takes precedence over a fault in the plan.
+    fn faults(&self, plan: &Plan) -> BTreeMap<VmName, ServiceFault> {
+        let mut faults = BTreeMap::new();
+        for (vm, local) in &plan.services.by_vm {
+            if let Some(error) = self.error_of(vm, plan) {
+                faults.insert(vm.clone(), ServiceFault::Failed(error.to_owned()));
+            } else if let Some(fault) = &local.fault {
+                faults.insert(vm.clone(), fault.clone());
+            }
+        }
+        faults
+    }
+
+    /// Returns the error of a failed step that the service of `vm` depends on.
+    fn error_of(&self, vm: &VmName, plan: &Plan) -> Option<&str> {
+        let directory = &plan.directory.services;
+        let settings = &directory.by_vm[vm].settings;
+        let is_holder = settings.floating_addresses().iter().any(|ip| directory.holdings.contains_key(ip));
+
+        if let Some(error) = self.translation_error(vm, plan) {
+            return Some(error);
+        }
+        if settings.internal
+            && let Err(error) = &self.direct
+        {
+            return Some(error);
+        }
+        if is_holder && let Err(error) = &self.held {
+            return Some(error);
+        }
+        if !settings.publish.is_empty()
+            && let Err(error) = &self.routed
+        {
+            return Some(error);
+        }
+        None
+    }
+
+    /// Returns why this host does not translate connections to `vm`.
+    fn translation_error(&self, vm: &VmName, plan: &Plan) -> Option<&str> {
+        if let Err(error) = &self.translated {
+            return Some(error);
+        }
+        // Without its checks, connections to a VM with a firewall are refused.
+        if plan.directory.firewalls.policies.contains_key(vm)
+            && let Err(error) = &self.checked
+        {
+            return Some(error);
+        }
+        None
+    }
+
+    /// Returns the floating addresses that this host is able to hold.
+    fn attached_addresses(&self, plan: &Plan, networks: &NetworkResults) -> BTreeSet<Ipv4Addr> {
+        let directory = &plan.directory.services;
+
+        let mut served = BTreeSet::new();
+        for (vm, local) in &plan.services.by_vm {
+            let network = directory.by_vm[vm].settings.network.as_deref().and_then(|name| networks.get(name));
+            if self.translation_error(vm, plan).is_none() && network.is_none_or(Result::is_ok) {
+                served.extend(local.attachable.iter().map(|ip| (vm, *ip)));
+            }
+        }
+
+        // The holder of a shared address must serve all of its VMs, so one that is not served rules the address out.
+        let mut attached: BTreeSet<_> = directory.floating_addresses().collect();
+        for (vm, service) in &directory.by_vm {
+            for ip in service.settings.floating_addresses() {
+                if !served.contains(&(vm, ip)) {
+                    attached.remove(&ip);
+                }
+            }
+        }
+        attached
     }
 }

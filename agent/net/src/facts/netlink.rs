@@ -21,11 +21,13 @@ pub fn dump(protocol: Option<Protocol>, kind: u16, request: &[u8]) -> io::Result
     let length = u32::try_from(HEADER_BYTES + request.len()).expect("requests are short");
     let message = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &DUMP.to_ne_bytes(), &[0; 8], request].concat();
     send(&socket, &message, SendFlags::empty())?;
+
     let mut payloads = Vec::new();
     let mut datagram = vec![0; DATAGRAM_BYTES];
     loop {
         // The kernel queues each part during the call before, so there is never a reason to wait.
         let (received, _) = recv(&socket, &mut datagram[..], RecvFlags::DONTWAIT)?;
+
         let mut rest = &datagram[..received];
         while let Some(length) = u32_at(rest, 0) {
             let payload = rest.get(HEADER_BYTES..length as usize).ok_or(io::ErrorKind::InvalidData)?;

@@ -46,12 +46,14 @@ fn parse(message: &[u8]) -> Option<RoutingRule> {
     let [_, destination_prefix, prefix, tos, _, _, _, action, ..] = *header;
     let mut attributes: BTreeMap<_, _> = netlink::attributes(attributes).collect();
     let mut take = |kind: u16| u32_at(attributes.remove(&kind)?, 0);
+
     let selector = match (take(FRA_SRC), take(FRA_FWMARK), take(FRA_FWMASK)) {
         (Some(source), None, None) => Selector::Source { ip: source.to_ne_bytes().into(), prefix },
         (None, Some(mark), Some(u32::MAX)) => Selector::Mark(mark),
         _ => return None,
     };
     let priority = take(FRA_PRIORITY).unwrap_or(0);
+
     let mut lookup = format!("table {}", take(FRA_TABLE)?);
     if let Some(destination) = take(FRA_DST) {
         _ = write!(lookup, " to {}/{destination_prefix}", Ipv4Addr::from(destination.to_ne_bytes()));
@@ -59,6 +61,7 @@ fn parse(message: &[u8]) -> Option<RoutingRule> {
     if let Some(length) = take(FRA_SUPPRESS_PREFIXLEN).filter(|length| *length != u32::MAX) {
         _ = write!(lookup, " suppress_prefixlength {length}");
     }
+
     // `iif lo` selects what the host itself sends.
     attributes.retain(|kind, value| !matches!((*kind, *value), (FRA_PROTOCOL, _) | (FRA_IIFNAME, b"lo\0")));
     let is_plain = attributes.is_empty() && tos == 0 && u32_at(header, 8)? & FIB_RULE_INVERT == 0;

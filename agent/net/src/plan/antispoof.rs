@@ -95,7 +95,8 @@ pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset 
             Segment::Lan(_) => of_lan(directory, port),
             Segment::Private(name) => of_private(directory, port, name).unwrap_or_else(|| "drop\n".to_owned()),
         };
-        // A recreated tap has no rules. Its new index changes the ruleset.
+        // A recreated tap has no rules, so the chain is named after its index: a new index changes the ruleset, which
+        // is then installed again.
         table.base_chain(format!("tap{index}"), &format!("filter hook ingress device \"{tap}\" priority 0"), rules);
     }
     table
@@ -109,33 +110,62 @@ fn version_of(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 4 } else { 6 }
 }
 
+/// Adds the sets of one IP version: the addresses that the rules compare with, and the forgeries that they record.
 fn add_sets(table: &mut Ruleset, directory: &Directory, facts: &Facts, ports: &[Port], version: u8) {
     let kind = format!("ipv{version}_addr");
-    let is_own_version = |ip: &IpAddr| version_of(*ip) == version;
-    let hosts: BTreeSet<_> = directory.protected_addresses().filter(is_own_version).collect();
-    // The manifest names a gateway only with the option, but a VM that is one should be reported before that.
-    let default_routes = facts.links.routes.iter().filter(|route| route.mask.is_unspecified());
-    let own_gateways = default_routes.filter_map(|route| route.gateway).map(IpAddr::V4);
-    let gateways = directory.anti_spoofing.values().flatten().copied().chain(own_gateways);
-    let ranges = directory.lan_ranges.iter().chain(ports.iter().flat_map(guarded));
-    let declared = &directory.firewalls.static_addresses;
-    let single = hosts.iter().chain(declared.keys()).copied().chain(gateways).map(Interval::from);
-    let reserved: AddressSet = ranges.map(|range| Interval(range.first, range.last)).chain(single).collect();
-    let own = ports.iter().flat_map(|port| {
-        let fixed =
-            declared.iter().filter(|(ip, vm)| **vm == port.unit.instance.vm && !hosts.contains(ip)).map(|(ip, _)| *ip);
-        // Linux uses an address on any of its interfaces, which only a firewall forbids.
-        let has_firewall = directory.firewalls.policies.contains_key(&port.unit.instance.vm);
-        let assigned = port.unit.ips().into_iter().filter(move |ip| !has_firewall || port.ips.contains(ip));
-        fixed.chain(assigned).filter(is_own_version).map(|ip| format!("{} . {ip}", port.index))
-    });
-    table.set(format!("hosts{version}"), &kind, &hosts);
-    table.set(format!("reserved{version}"), &format!("{kind}; flags interval"), intervals(&reserved, family(version)));
     let on_tap = format!("iface_index . {kind}");
-    table.set(format!("own{version}"), &on_tap, own.collect::<BTreeSet<_>>());
+
+    let hosts: BTreeSet<_> = directory.protected_addresses().filter(|ip| version_of(*ip) == version).collect();
+    table.set(format!("hosts{version}"), &kind, &hosts);
+
+    let reserved = reserved_addresses(directory, facts, ports, &hosts);
+    table.set(format!("reserved{version}"), &format!("{kind}; flags interval"), intervals(&reserved, family(version)));
+
+    let mut own = BTreeSet::new();
+    for port in ports {
+        for ip in own_addresses(directory, port, &hosts) {
+            if version_of(ip) == version {
+                own.insert(format!("{} . {ip}", port.index));
+            }
+        }
+    }
+    table.set(format!("own{version}"), &on_tap, own);
+
     for name in Forgery::ALL.map(set_name) {
         table.dynamic_set(format!("{name}{version}"), &on_tap, "15s", 1024);
     }
+}
+
+/// Returns the addresses that a guest may use only if they are its own.
+fn reserved_addresses(directory: &Directory, facts: &Facts, ports: &[Port], hosts: &BTreeSet<IpAddr>) -> AddressSet {
+    // The manifest names a LAN's gateway only if anti-spoofing is enabled. This host's own gateways are added, so that
+    // a VM that acts as one is reported before the operator enables it.
+    let default_routes = facts.links.routes.iter().filter(|route| route.mask.is_unspecified());
+    let own_gateways = default_routes.filter_map(|route| route.gateway).map(IpAddr::V4);
+    let gateways = directory.anti_spoofing.values().flatten().copied().chain(own_gateways);
+
+    let declared = directory.firewalls.static_addresses.keys();
+    let single = hosts.iter().chain(declared).copied().chain(gateways).map(Interval::from);
+    let ranges = directory.lan_ranges.iter().chain(ports.iter().flat_map(guarded));
+    ranges.map(|range| Interval(range.first, range.last)).chain(single).collect()
+}
+
+/// Returns the addresses that belong to the guest on `port`: those that the cluster has assigned, and its static ones.
+fn own_addresses(directory: &Directory, port: &Port, hosts: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
+    let vm = &port.unit.instance.vm;
+
+    // Linux uses an address on any of its interfaces, so only a VM with a firewall is limited to those of this tap.
+    let mut own = port.unit.ips();
+    if directory.firewalls.policies.contains_key(vm) {
+        own.retain(|ip| port.ips.contains(ip));
+    }
+
+    for (ip, owner) in &directory.firewalls.static_addresses {
+        if owner == vm && !hosts.contains(ip) {
+            own.push(*ip);
+        }
+    }
+    own
 }
 
 /// Returns the rules that record the packets whose `field` meets `condition`, and may drop them. A full set ends its rule,

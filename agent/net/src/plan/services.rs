@@ -86,6 +86,17 @@ pub enum Entry {
     Published(PublishedPort),
 }
 
+/// What is wrong with the published ports of one service on this host.
+#[derive(Default)]
+struct PortProblems {
+    /// The first port on which a program of the host listens.
+    in_use: Option<ServiceFault>,
+    /// The first port of a replica that does not respond.
+    unresponsive: Option<ServiceFault>,
+    /// The floating addresses that must move to the host of a replica that responds.
+    misplaced: BTreeSet<Ipv4Addr>,
+}
+
 impl ServicePlan {
     pub(super) fn new(directory: &Directory, facts: &Facts, silent: &Silent) -> Self {
         let mut plan = Self::default();
@@ -109,79 +120,110 @@ impl ServicePlan {
         plan
     }
 
+    /// Adds the frontends of one service, and whether this host can serve it.
     fn add_service(&mut self, vm: &VmName, directory: &Directory, facts: &Facts, silent: &Silent) {
         let service = &directory.services.by_vm[vm];
-        let ready: Vec<_> = service.ready().map(|replica| replica.ip).collect();
-        let local: Option<Vec<_>> = service
-            .settings
-            .keep_client_address
-            .then(|| ready.iter().copied().filter(|ip| directory.is_local((*ip).into())).collect());
         if let Some(ip) = service.address {
             self.frontends.push(Frontend {
                 vm: vm.clone(),
                 entry: Entry::Internal(ip),
                 displaced: BTreeSet::new(),
-                targets: ready.clone(),
+                targets: service.ready().map(|replica| replica.ip).collect(),
                 local_targets: None,
             });
         }
-        let mut taken = None;
-        let mut unresponsive = None;
+        let problems = self.add_published_ports(vm, directory, facts, silent);
+
+        let mut attachable = service.settings.floating_addresses();
+        attachable.retain(|ip| floating_link(facts, *ip).is_some() && !problems.misplaced.contains(ip));
+        // The holder may already have its route, so a missing credential rules out only the other hosts.
+        attachable
+            .retain(|ip| !facts.missing_credentials.contains_key(ip) || directory.services.holdings.contains_key(ip));
+
+        let is_entry = !attachable.is_empty() || service.settings.publish.iter().any(|port| port.address.is_none());
+        let local = if is_entry && let Some(fault) = forwarding_fault(service, facts) {
+            LocalService { attachable: BTreeSet::new(), fault: Some(fault) }
+        } else {
+            LocalService { attachable, fault: problems.in_use.or(problems.unresponsive) }
+        };
+        self.by_vm.insert(vm.clone(), local);
+    }
+
+    /// Adds a frontend for each published port that this host can serve, and selects the ports to watch and to probe.
+    fn add_published_ports(
+        &mut self,
+        vm: &VmName,
+        directory: &Directory,
+        facts: &Facts,
+        silent: &Silent,
+    ) -> PortProblems {
+        let service = &directory.services.by_vm[vm];
+        let ready: Vec<_> = service.ready().map(|replica| replica.ip).collect();
+        let local: Option<Vec<_>> = if service.settings.keep_client_address {
+            Some(ready.iter().copied().filter(|ip| directory.is_local((*ip).into())).collect())
+        } else {
+            None
+        };
+
+        let mut problems = PortProblems::default();
         let mut probed_ports = BTreeSet::new();
-        let mut misplaced = BTreeSet::new();
-        for &port in service.settings.publish.iter().filter(|port| port.address.is_none_or(|ip| !facts.links.owns(ip)))
-        {
-            let displaced = listeners_on(port, facts);
-            taken = taken.or_else(|| port_in_use(port, *displaced.first()?));
-            if port.last_port.is_none() && displaced.iter().any(|listener| listener.ip().is_unspecified()) {
+        for &port in &service.settings.publish {
+            if port.address.is_some_and(|ip| facts.links.owns(ip)) {
                 continue;
             }
-            let mut targets = ready.clone();
-            let mut local_targets = local.clone();
-            // Programs open the ports of a range as they need them.
-            if port.protocol == Protocol::Tcp && port.last_port.is_none() {
+
+            let displaced = listeners_on(port, facts);
+            if problems.in_use.is_none()
+                && let Some(listener) = displaced.first()
+            {
+                problems.in_use = port_in_use(port, *listener);
+            }
+            let is_range = port.last_port.is_some();
+            if !is_range && displaced.iter().any(|listener| listener.ip().is_unspecified()) {
+                continue;
+            }
+
+            let mut frontend = Frontend {
+                vm: vm.clone(),
+                entry: Entry::Published(port),
+                displaced,
+                targets: ready.clone(),
+                local_targets: local.clone(),
+            };
+
+            // Programs open the ports of a range as they need them, so only single ports are expected to respond.
+            if port.protocol == Protocol::Tcp && !is_range {
                 let guest_port = port.guest_port.get();
-                let all: Vec<_> = ready.iter().map(|ip| SocketAddrV4::new(*ip, guest_port)).collect();
-                let skipped = silent.remove_from(&mut targets, guest_port);
-                if let Some(local) = &mut local_targets {
-                    // Only a move takes the clients to another replica. It ends all connections, so it needs a failed probe:
-                    // a guest may ignore a single client on purpose.
-                    let fails = |ip: &Ipv4Addr| silent.to_probes.contains(&SocketAddrV4::new(*ip, guest_port));
-                    if !local.is_empty() && local.iter().all(fails) && !ready.iter().all(fails) {
-                        misplaced.extend(port.address);
-                    }
-                    silent.remove_from(local, guest_port);
+                if silent.requires_move(&frontend, guest_port) {
+                    problems.misplaced.extend(port.address);
                 }
-                let worst = skipped.first().or_else(|| all.iter().find(|target| silent.to_clients.contains(target)));
-                unresponsive = unresponsive.or(worst.copied().map(ServiceFault::Unresponsive));
+                let unresponsive = silent.skip_replicas(&mut frontend, guest_port);
+                if problems.unresponsive.is_none() {
+                    problems.unresponsive = unresponsive.map(ServiceFault::Unresponsive);
+                }
+
+                let all = with_port(&ready, guest_port);
                 if all.len() > 1 && probed_ports.len() < MAX_PROBED_PORTS && is_open(directory, vm, guest_port) {
                     probed_ports.insert(guest_port);
                     self.probed.extend(&all);
                 }
                 self.watched.extend(all);
             }
-            let entry = Entry::Published(port);
-            self.frontends.push(Frontend { vm: vm.clone(), entry, displaced, targets, local_targets });
+
+            self.frontends.push(frontend);
         }
-        let mut attachable = service.settings.floating_addresses();
-        attachable.retain(|ip| floating_link(facts, *ip).is_some() && !misplaced.contains(ip));
-        // The holder may already have its route.
-        attachable
-            .retain(|ip| !facts.missing_credentials.contains_key(ip) || directory.services.holdings.contains_key(ip));
-        let is_entry = !attachable.is_empty() || service.settings.publish.iter().any(|port| port.address.is_none());
-        let fault = forwarding_fault(service, facts).filter(|_| is_entry);
-        if fault.is_some() {
-            attachable.clear();
-        }
-        self.by_vm.insert(vm.clone(), LocalService { attachable, fault: fault.or(taken).or(unresponsive) });
+        problems
     }
 }
 
 /// Returns where the host's own programs listen on a port, or within a range, that is published on every host.
 fn listeners_on(published: PublishedPort, facts: &Facts) -> BTreeSet<SocketAddrV4> {
+    if published.address.is_some() {
+        return BTreeSet::new();
+    }
+
     let Interval(first, last) = published.ports();
     let ports = facts.listeners.range((published.protocol, first)..=(published.protocol, last));
-    let ports = ports.filter(|_| published.address.is_none());
     ports.flat_map(|((_, port), ips)| ips.iter().map(|ip| SocketAddrV4::new(*ip, *port))).collect()
 }
 
@@ -191,11 +233,37 @@ fn port_in_use(published: PublishedPort, listener: SocketAddrV4) -> Option<Servi
     Some(ServiceFault::PortInUse(PublishedPort { address, port, last_port: None, ..published }))
 }
 
+/// Returns the socket address of `port` on each of the replicas.
+fn with_port(replicas: &[Ipv4Addr], port: u16) -> Vec<SocketAddrV4> {
+    replicas.iter().map(|ip| SocketAddrV4::new(*ip, port)).collect()
+}
+
 impl Silent {
+    /// Returns whether a frontend is limited to local replicas that all fail on `port`, while another replica does not.
+    ///
+    /// Only a move of the floating address then takes the clients to that replica. A move ends all connections, so it
+    /// needs a failed probe: a guest may ignore a single client on purpose.
+    fn requires_move(&self, frontend: &Frontend, port: u16) -> bool {
+        let Some(local) = &frontend.local_targets else { return false };
+        let fails = |ip: &Ipv4Addr| self.to_probes.contains(&SocketAddrV4::new(*ip, port));
+        !local.is_empty() && local.iter().all(fails) && !frontend.targets.iter().all(fails)
+    }
+
+    /// Removes the replicas that are skipped on `port` from a frontend. Returns the one to report as unresponsive: the
+    /// first that is skipped, or else the first that has not responded to clients.
+    fn skip_replicas(&self, frontend: &mut Frontend, port: u16) -> Option<SocketAddrV4> {
+        let all = with_port(&frontend.targets, port);
+        let skipped = self.remove_from(&mut frontend.targets, port);
+        if let Some(local) = &mut frontend.local_targets {
+            self.remove_from(local, port);
+        }
+
+        skipped.first().or_else(|| all.iter().find(|target| self.to_clients.contains(target))).copied()
+    }
+
     /// Removes the replicas that are skipped on `port`, and returns them.
     fn remove_from(&self, replicas: &mut Vec<Ipv4Addr>, port: u16) -> Vec<SocketAddrV4> {
-        let targets: Vec<_> = replicas.iter().map(|ip| SocketAddrV4::new(*ip, port)).collect();
-        let skipped = self.skipped(&targets);
+        let skipped = self.skipped(&with_port(replicas, port));
         replicas.retain(|ip| skipped.iter().all(|target| target.ip() != ip));
         skipped
     }
@@ -225,8 +293,13 @@ fn floating_link(Facts { links, provider_addresses, .. }: &Facts, ip: Ipv4Addr) 
     if links.owns(ip) || links.routes.iter().any(|route| route.gateway == Some(ip)) {
         return None;
     }
-    let uplinks = links.uplinks().filter(|_| provider_addresses.contains(&ip));
-    links.leading_to(ip).chain(uplinks).find(|name| links.by_name.get(*name).is_some_and(|link| link.reaches_lan))
+
+    let reaches_lan = |name: &str| links.by_name.get(name).is_some_and(|link| link.reaches_lan);
+    let on_subnet = links.leading_to(ip).find(|name| reaches_lan(name));
+    if on_subnet.is_none() && provider_addresses.contains(&ip) {
+        return links.uplinks().find(|name| reaches_lan(name));
+    }
+    on_subnet
 }
 
 fn forwarding_fault(service: &Backends, facts: &Facts) -> Option<ServiceFault> {

@@ -74,6 +74,7 @@ impl Events {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
+
             let mut has_changes = drain(&self.links, |_| {})?;
             for source in [&self.files, &self.jobs] {
                 while rustix::io::read(source, &mut [0; 4096]).is_ok_and(|bytes| bytes > 0) {
@@ -84,10 +85,12 @@ impl Events {
                 let before = std::mem::replace(&mut self.known_addresses, if_addrs::get_if_addrs()?);
                 has_changes |= before != self.known_addresses;
             }
+
             let mut tables = BTreeSet::new();
             if let Some(rules) = &self.rules {
                 drain(rules, |datagram| tables.extend(datagram.map_or_else(|| Table::ALL.into(), named_tables)))?;
             }
+
             if has_changes || !tables.is_empty() || Instant::now() >= deadline {
                 return Ok(tables);
             }

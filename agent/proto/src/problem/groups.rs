@@ -50,14 +50,20 @@ impl StatusReply {
             .into_iter()
             .find_map(|code| problems.iter().position(|problem| problem.is(code)));
         let losses = Losses::new(self, problems);
+
         let mut causes = Vec::new();
         let mut effects: BTreeMap<usize, Vec<Problem>> = BTreeMap::new();
         for (index, problem) in problems.iter().enumerate() {
             let host = losses.cause_of(problem);
-            let cause = quorum.filter(|_| host.is_some() || is_any(problem, OF_QUORUM)).or(host);
-            if let Some(cause) = cause.filter(|cause| *cause != index) {
+            // A lost quorum covers the lost hosts, so their effects are listed under it too.
+            let follows_from_quorum = quorum.is_some() && (host.is_some() || is_any(problem, OF_QUORUM));
+            let cause = if follows_from_quorum { quorum } else { host };
+
+            if let Some(cause) = cause
+                && cause != index
+            {
                 let mut effect = problem.clone();
-                // The commands in the hints of effects require a quorum.
+                // The commands in the hints of effects require a quorum, so these hints are useless without one.
                 if quorum.is_some() || !needs_own_hint(&effect.code) {
                     effect.hint.clear();
                 }
@@ -66,10 +72,12 @@ impl StatusReply {
                 causes.push(index);
             }
         }
+
         // Resuming failover overrides a safeguard, so that hint comes last.
         for listed in effects.values_mut() {
             listed.sort_by_key(|effect| effect.is(Code::FailoverFrozen));
         }
+
         causes
             .into_iter()
             .map(|index| ProblemGroup {
@@ -96,6 +104,7 @@ impl<'a> Losses<'a> {
             .filter_map(|(index, problem)| Some((problem.subject.as_ref()?.name.as_str(), index)))
             .collect();
         let first = hosts.values().copied().min();
+
         let mut dependents = BTreeMap::new();
         for node in &status.nodes {
             let Some(&loss) = hosts.get(node.name.as_str()) else { continue };
@@ -104,6 +113,7 @@ impl<'a> Losses<'a> {
                 dependents.insert(("cluster", ""), loss);
             }
         }
+
         for instance in &status.instances {
             let standby = instance.standby.as_ref().map_or("", |standby| standby.host.as_str());
             let used =
@@ -113,6 +123,7 @@ impl<'a> Losses<'a> {
                 dependents.insert(("vm", instance.vm.as_str()), loss);
             }
         }
+
         for port in status.services.iter().flat_map(|service| &service.ports) {
             if let Some(&loss) = hosts.get(port.holder.as_str()) {
                 dependents.insert(("address", port.address.as_str()), loss);
@@ -125,7 +136,11 @@ impl<'a> Losses<'a> {
         if is_any(problem, OF_ANY_HOST) {
             return self.first;
         }
-        let subject = problem.subject.as_ref().filter(|_| is_any(problem, OF_OWN_HOST))?;
+        if !is_any(problem, OF_OWN_HOST) {
+            return None;
+        }
+
+        let subject = problem.subject.as_ref()?;
         let key = if problem.is(Code::FloatingAddressDown) {
             ("address", problem.resource.as_str())
         } else {

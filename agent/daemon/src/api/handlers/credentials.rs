@@ -1,7 +1,6 @@
 //! Join tokens, CA rotation and secret rotation. The host that handles the request generates or seals all secrets.
 
-use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
-use blixard_core::state::State;
+use blixard_cluster::pki::{self, Authority, JoinToken, Secrets, TokenSecret, anchor_of};
 use blixard_model::command::{Command, CommandResponse, Reply, ResealedKey};
 use blixard_model::limits;
 use blixard_model::types::{Hash, NodeRole, TokenId};
@@ -39,6 +38,7 @@ impl Service {
             check_size(limits::PEM_FILE, "certificate", given.certificate.len())?;
             check_size(limits::PEM_FILE, "key", given.key.len())?;
         }
+
         let secrets = self.secrets()?;
         let cluster = self.read(|state, _| state.cluster().map(|known| (known.id, known.secret())))?;
         let (cluster, secret) = cluster.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
@@ -48,11 +48,13 @@ impl Service {
                  on a host that has the secret",
             )
         })?;
+
         let authority = match request.given {
             None => Authority::create(cluster),
             Some(proto::GivenAuthority { certificate, key }) => Authority::from_pem(cluster, &certificate, &key),
         };
         let authority = authority.map_err(|error| Status::invalid_argument(blixard_sys::error_chain(&error)))?;
+
         let certificate = authority.certificate().to_vec();
         let sealed_key = authority.seal(secret);
         let index = self.change(Command::RotateAuthority { certificate, sealed_key }).await?;
@@ -72,30 +74,32 @@ impl Service {
 
     /// Returns the command that reseals the CA keys with the next cluster secret.
     pub(crate) fn reseal(&self) -> Result<Command, Status> {
-        let read = |state: &State, node| (state.cluster().cloned(), state.name_of(node));
-        let (cluster, own) = self.read(|state, raft_status| read(state, raft_status.node))?;
+        let (cluster, host) =
+            self.read(|state, raft_status| (state.cluster().cloned(), state.name_of(raft_status.node)))?;
         let cluster = cluster.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
+
         let secrets = self.secrets()?;
-        let is_done = |secret: &ClusterSecret| cluster.secret() == Some(secret.id());
         let Some(next) = secrets.next() else {
             return Err(Status::failed_precondition(format!(
-                "{own} has no next cluster secret; hint: on every host that has the secret, set \
+                "{host} has no next cluster secret; hint: on every host that has the secret, set \
                  cluster.next_secret_file (services.blixard.nextClusterSecretFile) to a file that contains a new \
                  secret"
             )));
         };
-        if is_done(next) {
+        if cluster.secret() == Some(next.id()) {
             return Err(Status::failed_precondition(
                 "the cluster secret was already rotated to the next secret; hint: move the next secret to \
                  cluster.secret_file",
             ));
         }
-        let key = |sealed: &[u8]| {
-            let resealed = Authority::reseal(sealed, secrets.current(), next);
-            let failed = |error| Status::failed_precondition(format!("{own}: {}", blixard_sys::error_chain(&error)));
-            Ok(ResealedKey { was: Hash::of(sealed), sealed: resealed.map_err(failed)? })
-        };
-        let keys = cluster.sealed_keys().into_iter().map(key).collect::<Result<_, Status>>()?;
+
+        let mut keys = Vec::new();
+        for sealed in cluster.sealed_keys() {
+            let resealed = Authority::reseal(sealed, secrets.current(), next).map_err(|error| {
+                Status::failed_precondition(format!("{host}: {}", blixard_sys::error_chain(&error)))
+            })?;
+            keys.push(ResealedKey { was: Hash::of(sealed), sealed: resealed });
+        }
         Ok(Command::Reseal { keys })
     }
 }

@@ -21,26 +21,29 @@ impl Service {
         let node = self.find_node(&request.name).await?;
         let abandon_volumes = request.abandon_volumes;
         let volumes = volumes(&request)?;
-        let shown = request.accepted_downtime.as_ref();
         let mode = live_migration::mode(request.live());
+
+        let accepted = request.accepted_downtime.as_ref();
         let drain = Drain { kind: DrainKind::Drain(node), volumes, live: mode };
         let downtime = match availability {
             Availability::Active | Availability::Cordoned => Downtime::None,
-            // A host that is shutting down shows no plan.
-            Availability::Rebooting if shown.is_none() && !request.with_volumes => {
+            // A host that is shutting down shows no plan to a user, so its drain accepts all downtime.
+            Availability::Rebooting if accepted.is_none() && !request.with_volumes => {
                 self.check_drain(drain, mode, Some(&proto::AcceptedDowntime::default())).await?;
                 Downtime::All
             }
-            _ => self.check_drain(drain, mode, shown).await?,
+            _ => self.check_drain(drain, mode, accepted).await?,
         };
+
         // The drain of a shutdown continues with the mode of any drain that is in progress.
         if availability.is_draining() && (downtime != Downtime::All || request.live() != proto::Live::Auto) {
             self.set_live_mode(Some(node), mode).await?;
         }
+
         let command = Command::SetAvailability { node, availability, abandon_volumes };
         let index = self.change_with_downtime(command, Some(node), downtime, volumes).await;
         if index.is_err() && !self.read(|state, _| state.is_evacuating(node))? {
-            // The mode must not apply to a later drain.
+            // No drain is in progress, so reset the mode, which would otherwise apply to a later drain.
             _ = self.set_live_mode(Some(node), LiveMode::Auto).await;
         }
         Ok(proto::SetAvailabilityReply { index: index? })

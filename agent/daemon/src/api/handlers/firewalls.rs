@@ -59,16 +59,21 @@ impl Service {
             let mut client = self.client();
             async move { client.read_host_firewall(request).await }
         }));
+
         for (host, reply) in hosts.iter().zip(replies.await) {
             let Ok(installed) = reply.map(tonic::Response::into_inner) else {
                 sum.warnings.push(unknown_on(host));
                 continue;
             };
-            sum.warnings.extend(
-                installed.warnings.iter().map(|cause| format!("{host} may not enforce the rules of {vm}: {cause}")),
-            );
+            for cause in &installed.warnings {
+                sum.warnings.push(format!("{host} may not enforce the rules of {vm}: {cause}"));
+            }
+
+            // Counters are matched by position, so they can be added only if the host has the same rules.
             if installed.version == sum.version {
-                sum.rules.iter_mut().zip(installed.rules).for_each(|(all, own)| all.packets += own.packets);
+                for (total, on_host) in sum.rules.iter_mut().zip(installed.rules) {
+                    total.packets += on_host.packets;
+                }
             } else {
                 sum.warnings.push(format!("{host} has not applied the current rules of {vm}"));
             }
@@ -90,20 +95,26 @@ impl Service {
 
 /// Returns the rules of a VM, and the reachable hosts that should have them.
 fn declared(state: &State, vm: &VmName) -> (proto::ReadFirewallReply, Vec<String>) {
-    let Some(policy) = state.resolver().filter(|_| state.may_have_firewalls()).map(|resolver| resolver.policy(vm))
-    else {
+    if !state.may_have_firewalls() {
         return Default::default();
-    };
+    }
+    let Some(resolver) = state.resolver() else { return Default::default() };
+    let policy = resolver.policy(vm);
+
+    let mut nodes: BTreeSet<_> = state.instances_of(vm).filter_map(|(id, _)| Some(state.placement(id)?.node)).collect();
+    // Every host checks the connections that it forwards to a translated address, so every host needs the rules.
+    if !policy.translated.is_empty() {
+        nodes.extend(state.nodes().keys());
+    }
+    let (reachable, unreachable): (Vec<_>, _) = nodes.into_iter().partition(|node| state.is_alive(*node));
+
     let rules = policy.counters().into_iter().map(|(counter, rule)| proto::FirewallRule {
         description: rule.map_or_else(|| "everything else".to_owned(), |rule| rule.describe(counter.direction)),
         ..shown_counter(counter)
     });
-    let placed = state.instances_of(vm).filter_map(|(id, _)| Some(state.placement(id)?.node));
-    let nodes = placed.chain(state.nodes().keys().copied().filter(|_| !policy.translated.is_empty()));
-    let (reachable, others): (BTreeSet<_>, _) = nodes.partition(|node| state.is_alive(*node));
     let reply = proto::ReadFirewallReply {
         rules: rules.collect(),
-        warnings: others.into_iter().map(|node| unknown_on(&state.name_of(node))).collect(),
+        warnings: unreachable.into_iter().map(|node| unknown_on(&state.name_of(node))).collect(),
         version: if policy.rules.is_empty() { String::new() } else { policy.version().short() },
     };
     (reply, reachable.into_iter().map(|node| state.name_of(node)).collect())

@@ -38,6 +38,15 @@ pub(crate) struct Check {
     takeovers: BTreeMap<NodeId, BTreeSet<InstanceId>>,
 }
 
+impl Check {
+    /// Returns whether this result may stand in for a check of the state at index `applied`.
+    fn is_reusable(&self, applied: u64, instance_count: usize) -> bool {
+        let age = self.finished.elapsed();
+        (self.applied == applied && age < MAX_AGE)
+            || (instance_count > MAX_EXACT_INSTANCES && age < self.took * IDLE_FACTOR)
+    }
+}
+
 impl Service {
     /// Predicts the loss of node `name`, or of each node if it is empty.
     pub(crate) async fn predict_losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
@@ -77,32 +86,30 @@ pub(crate) async fn takeovers(
     Ok(recent_check(handle, cache).await?.takeovers.get(&node).cloned().unwrap_or_default())
 }
 
+/// Returns the cached survival check if it is recent enough. Otherwise runs a new check, and caches it.
 async fn recent_check(handle: &Handle, cache: &SurvivalCache) -> Result<Arc<Check>, Status> {
     let progress = handle.read(|state, raft_status| (raft_status.applied, state.instances().len()));
-    let (applied, instances) = progress.map_err(|error| to_status(&error))?;
-    let known = cache.borrow().clone().filter(|check| {
-        let age = check.finished.elapsed();
-        (check.applied == applied && age < MAX_AGE)
-            || (instances > MAX_EXACT_INSTANCES && age < check.took * IDLE_FACTOR)
-    });
-    if let Some(check) = known {
+    let (applied, instance_count) = progress.map_err(|error| to_status(&error))?;
+    let cached = cache.borrow().clone();
+    if let Some(check) = cached
+        && check.is_reusable(applied, instance_count)
+    {
         return Ok(check);
     }
+
     let begun = Instant::now();
     let mut losses = Vec::new();
     let mut unknowns = handle.read(|state, _| Unknowns::as_of(state)).map_err(|error| to_status(&error))?;
     let mut takeovers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    let is_occupied = |state: &State, node| {
-        state.is_alive(node) && (!state.is_empty(node) || state.arrivals().any(|(to, _)| to == node))
-    };
-    let add = |state: &State, gone, estimate: LossEstimate| {
-        losses.extend(survival::harm(state, gone, &estimate));
-        for (id, node) in estimate.moved {
+    estimate(handle, is_occupied, |state, gone, loss| {
+        losses.extend(survival::harm(state, gone, &loss));
+        for (id, node) in loss.moved {
             unknowns.add_start(state, &id, node);
             takeovers.entry(node).or_default().insert(id);
         }
-    };
-    estimate(handle, is_occupied, add).await?;
+    })
+    .await?;
+
     let check = Arc::new(Check {
         applied,
         finished: Instant::now(),
@@ -113,6 +120,11 @@ async fn recent_check(handle: &Handle, cache: &SurvivalCache) -> Result<Arc<Chec
     });
     cache.send_replace(Some(Arc::clone(&check)));
     Ok(check)
+}
+
+/// Returns whether `node` is reachable, and has or is about to receive a workload.
+fn is_occupied(state: &State, node: NodeId) -> bool {
+    state.is_alive(node) && (!state.is_empty(node) || state.arrivals().any(|(to, _)| to == node))
 }
 
 /// Estimates the loss of each selected node, and passes it to `add`. Entries may be applied between nodes.

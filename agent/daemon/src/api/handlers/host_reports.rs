@@ -95,22 +95,25 @@ pub(crate) fn show_guests<'a>(
     let guests: BTreeMap<_, _> = current(reports)
         .flat_map(|(_, report)| report.guests.iter().map(|guest| ((&*report.host, &*guest.instance), guest)))
         .collect();
+
     for shown in instances {
         let Some(guest) = guests.get(&(&*shown.node, &*shown.name)).copied() else { continue };
         shown.has_display = guest.has_display;
         if guest.continued_in == shown.generation && shown.state() == Some(InstanceState::Running) {
             shown.since = shown.since.min(guest.started_at);
         }
+
         if guest.awaits_mirror && matches!(shown.state(), Some(InstanceState::Starting | InstanceState::Running)) {
             shown.state = InstanceState::Starting.to_string();
             "paused until blixard-relay.service mirrors its volumes".clone_into(&mut shown.reason);
         }
         if guest.is_paused_for_backup && shown.state() == Some(InstanceState::Paused) {
             "paused while a backup or snapshot copies its volumes".clone_into(&mut shown.reason);
-            // Its hint, a resume, would be refused.
+            // The notice of a paused guest advises a resume, which would be refused during the copy, so remove it.
             let subject = Some(Subject::Instance(&shown.name).into());
-            problems.retain(|one| one.code != ProblemCode::LivenessPaused.as_str() || one.subject != subject);
+            problems.retain(|notice| notice.code != ProblemCode::LivenessPaused.as_str() || notice.subject != subject);
         }
+
         shown.guest_addresses =
             guest.addresses.iter().filter(|address| !shown.addresses.contains(address)).cloned().collect();
     }

@@ -45,9 +45,17 @@ pub(crate) fn is_live_move(state: &State, id: &InstanceId, to: NodeId, requested
 
 /// Refuses a drain for which the user has requested `mode`, if that insists on a live migration which is impossible.
 pub(crate) fn check_drain(plan: &DrainPlan, mode: LiveMode) -> Result<(), Status> {
-    let departures = plan.departures.iter().filter(|_| mode == LiveMode::Always);
-    let mut reasons = departures.filter_map(|departure| Some((&departure.instance, departure.not_live.as_ref()?)));
-    reasons.find(|(_, reason)| **reason != BlockedReason::NotRunning).map_or(Ok(()), |(id, why)| Err(refuse(id, why)))
+    if mode != LiveMode::Always {
+        return Ok(());
+    }
+    for departure in &plan.departures {
+        if let Some(reason) = &departure.not_live
+            && *reason != BlockedReason::NotRunning
+        {
+            return Err(refuse(&departure.instance, reason));
+        }
+    }
+    Ok(())
 }
 
 impl Service {

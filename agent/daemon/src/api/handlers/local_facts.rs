@@ -82,24 +82,29 @@ impl Service {
         let asked_at = now().0;
         let handle = self.handle()?;
         let ports = self.ports.borrow().clone();
-        let (bridges, placed) = self.read(|state, raft_status| (bridges(state), placed_here(state, raft_status)))?;
+        let (bridges, placed_before) =
+            self.read(|state, raft_status| (bridges(state), placed_here(state, raft_status)))?;
         let instances = Arc::clone(self.instances()?);
-        let permit = self.examining.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| {
-            Status::resource_exhausted("earlier checks of this host are still running; its disk may be unresponsive")
-        })?;
+
+        let Ok(permit) = self.examining.clone().try_acquire_owned() else {
+            return Err(Status::resource_exhausted(
+                "earlier checks of this host are still running; its disk may be unresponsive",
+            ));
+        };
         let host = self.read(|state, raft_status| state.name_of(raft_status.node))?;
         let disk_problems = host_reports::disk_problems(&self.host_reports.borrow(), &host);
+
         let examined = async move {
-            let _turn = permit;
-            let (machine, live, unreached) =
+            let _permit = permit;
+            let (machine, active, unreached) =
                 tokio::join!(instances.examine(bridges), instances.active(), unreachable_servers(&handle));
-            // An instance that was placed or unplaced during the examination is not an orphan.
-            let placed_now = handle.read(placed_here).map_err(|error| to_status(&error))?;
-            let live = live.map_err(Status::unavailable)?;
-            let orphans = live.iter().filter(|id| !placed.contains(id) && !placed_now.contains(id));
+
+            // An instance that was placed or unplaced during the examination is not an orphan, so both readings count.
+            let placed_after = handle.read(placed_here).map_err(|error| to_status(&error))?;
+            let active = active.map_err(Status::unavailable)?;
+            let orphans = active.iter().filter(|id| !placed_before.contains(id) && !placed_after.contains(id));
+
             let certificate = handle.certificate();
-            let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             let mut machine = machine.map_err(Status::unavailable)?;
             machine.storage.get_or_insert_default().problems = disk_problems;
             Ok(proto::Examination {
@@ -112,12 +117,12 @@ impl Service {
                 certificate_expires: certificate.as_ref().map_or(0, |certificate| certificate.expires.0),
                 web_certificate_expires: ports.certificate_expires.map_or(0, |expires| expires.0),
                 certificate_fault: certificate.and_then(|certificate| certificate.fault).unwrap_or_default(),
-                lease: margin(&handle)
-                    .map(|least| proto::LeaseMargin { least_ms: millis(least.left), usual_ms: millis(least.usual) }),
+                lease: margin(&handle).map(shown_margin),
                 orphans: orphans.map(ToString::to_string).collect(),
                 ..machine
             })
         };
+
         // Spawn, because a request from another host is otherwise handled on the consensus thread.
         let examined = self.runtime.spawn(examined);
         Ok(examined
@@ -128,6 +133,13 @@ impl Service {
 
 fn margin(handle: &Handle) -> Option<Margin> {
     handle.margins().borrow().minimum(boot_time::now())
+}
+
+fn shown_margin(margin: Margin) -> proto::LeaseMargin {
+    proto::LeaseMargin {
+        least_ms: u64::try_from(margin.left.as_millis()).unwrap_or(u64::MAX),
+        usual_ms: u64::try_from(margin.usual.as_millis()).unwrap_or(u64::MAX),
+    }
 }
 
 fn placed_here(state: &State, raft_status: &RaftStatus) -> Vec<InstanceId> {

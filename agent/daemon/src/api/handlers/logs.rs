@@ -27,12 +27,16 @@ impl Service {
             return Err(Status::invalid_argument(format!("specify 1 to {MAX_SOURCES} instances or tasks")));
         }
         let (role, many) = permissions::MANY_LINES;
-        if let Some(caller) = Caller::current().filter(|_| newest > Some(many)) {
+        if newest > Some(many)
+            && let Some(caller) = Caller::current()
+        {
             caller.require_role(Some(role), format_args!("--lines above {many}"))?;
         }
+
         let instances = instances.iter().map(|instance| parse(instance).map(LogSource::Instance));
         let sources = instances.chain(tasks.iter().map(|task| parse(task).map(LogSource::Task)));
         let sources = sources.collect::<Result<_, _>>()?;
+
         let _running = self.runtime.enter();
         let lines = Journal::default().read(LogQuery { sources, since, newest, follow });
         let lines = ReceiverStream::new(lines.map_err(|error| failed(&error))?);

@@ -89,6 +89,7 @@ impl Service {
         let instance: InstanceId = parse(&request.instance)?;
         let to = self.find_node(&request.to).await?;
         self.await_runner_report(&instance, to).await?;
+
         let with_volumes = self.read(|state, _| {
             let with_volumes = !abandon_volumes && state.volumes_on(&instance).is_some();
             check_move(state, &instance, to, with_volumes).map(|()| with_volumes)
@@ -96,10 +97,11 @@ impl Service {
         if with_volumes && !force {
             self.check_undamaged(&instance, to)?;
         }
+
         let mode = match live_migration::mode(request.live()) {
-            // QEMU cannot hand over a disk that it cannot flush.
+            // QEMU cannot hand over a disk that it cannot flush, so the instance restarts instead.
             LiveMode::Auto if host_reports::has_failed_disk(&self.host_reports.borrow(), &instance) => LiveMode::Never,
-            // The source's relay would refuse.
+            // The source's relay would refuse to migrate damaged volumes, so the instance restarts instead.
             LiveMode::Auto if host_reports::damage_of(&self.host_reports.borrow(), &instance).is_some() => {
                 LiveMode::Never
             }
@@ -108,6 +110,7 @@ impl Service {
         if abandon_volumes && mode == LiveMode::Always {
             return Err(Status::invalid_argument("a live migration cannot abandon volumes"));
         }
+
         if !abandon_volumes && self.read(|state, _| live_migration::is_live_move(state, &instance, to, mode))?? {
             return Ok(Command::Migrate { instance, to, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
         }
@@ -182,8 +185,9 @@ fn refuse_copy(id: &InstanceId, why: CopyRefusal) -> Status {
 fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) -> Result<(), Status> {
     let instance = state.instances().get(id).ok_or_else(|| unknown(id))?;
     let target = state.name_of(to);
+
     let obstacle = if with_volumes {
-        // The command would cancel the move instead.
+        // A move to the host that the volumes are leaving would cancel the move in progress, so refuse it.
         if state.volumes_on(id) == Some(to) && instance.standby().is_some_and(|standby| standby.handover.is_some()) {
             return Err(Status::failed_precondition(format!(
                 "cannot move {id} to {target}: it is moving away from there; hint: run `blixard vm move {id} --cancel`"
@@ -195,12 +199,16 @@ fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) ->
         }
         target_obstacle(state, &Capacity::new(state), id, to)
     } else {
-        // Skip the check on a node where the instance already consumes capacity.
         let is_there = instance.placement.as_ref().is_some_and(|placed| placed.node == to)
             || state.migration(id).is_some_and(|migration| migration.to == to);
-        let spec = state.desired_spec(id).filter(|_| !is_there);
-        spec.and_then(|spec| Capacity::new(state).unfit_reason(state, id, to, &spec))
+        // Skip the check on a node where the instance already consumes capacity, which would count twice.
+        if !is_there && let Some(spec) = state.desired_spec(id) {
+            Capacity::new(state).unfit_reason(state, id, to, &spec)
+        } else {
+            None
+        }
     };
+
     match obstacle {
         None if with_volumes && !instance.volumes().exist => Err(refuse_copy(id, CopyRefusal::NoVolumes)),
         // The command checks the node's availability when it is applied.

@@ -37,6 +37,7 @@ impl Service {
         if let Some(caller) = Caller::current() {
             caller.require_role(rpc_of(&operation).policy().role, "this operation")?;
         }
+
         match operation {
             Operation::Apply(request) => {
                 let manifest = in_background(move || parse_manifest(&request.json)).await?;
@@ -49,29 +50,8 @@ impl Service {
             Operation::RollBackManifest(request) => {
                 self.plan_of_stored_manifest(Command::RollBackManifest { from: request.from }).await
             }
-            Operation::SetAvailability(request) => {
-                let node = self.find_node(&request.name).await?;
-                let availability = drain::availability(&request);
-                let command = Command::SetAvailability { node, availability, abandon_volumes: request.abandon_volumes };
-                let volumes = drain::volumes(&request)?;
-                let live = live_migration::mode(request.live());
-                self.plan_with(
-                    command,
-                    Drains { moves_volumes: volumes == DrainedVolumes::Move, live, requested: live },
-                )
-                .await
-            }
-            Operation::BeginReboots(request) => {
-                let nodes = self.find_nodes(&request.nodes).await?;
-                let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
-                let live = self.read(|state, _| rebooted_live_mode(state, &request))?;
-                let drains = Drains {
-                    moves_volumes: volumes == DrainedVolumes::Move,
-                    live,
-                    requested: live_migration::mode(request.live()),
-                };
-                self.plan_with(Command::BeginReboots { nodes }, drains).await
-            }
+            Operation::SetAvailability(request) => self.plan_availability(&request).await,
+            Operation::BeginReboots(request) => self.plan_reboots(&request).await,
             Operation::RemoveNode(proto::RemoveNodeRequest { name, dead, abandon_volumes, .. }) => {
                 self.plan_of(Command::RemoveNode { node: self.find_node(&name).await?, dead, abandon_volumes }).await
             }
@@ -91,6 +71,29 @@ impl Service {
                 self.plan_of(command).await.map_err(|error| self.vm_error(&name, error))
             }
         }
+    }
+
+    /// Plans a cordon, a drain or an uncordon.
+    async fn plan_availability(&self, request: &proto::SetAvailabilityRequest) -> Result<OperationPlan, Status> {
+        let node = self.find_node(&request.name).await?;
+        let availability = drain::availability(request);
+        let command = Command::SetAvailability { node, availability, abandon_volumes: request.abandon_volumes };
+
+        let volumes = drain::volumes(request)?;
+        let live = live_migration::mode(request.live());
+        let drains = Drains { moves_volumes: volumes == DrainedVolumes::Move, live, requested: live };
+        self.plan_with(command, drains).await
+    }
+
+    /// Plans a rolling reboot.
+    async fn plan_reboots(&self, request: &proto::BeginRebootsRequest) -> Result<OperationPlan, Status> {
+        let nodes = self.find_nodes(&request.nodes).await?;
+
+        let volumes = self.read(|state, _| rebooted_volumes(state, request))?;
+        let live = self.read(|state, _| rebooted_live_mode(state, request))?;
+        let requested = live_migration::mode(request.live());
+        let drains = Drains { moves_volumes: volumes == DrainedVolumes::Move, live, requested };
+        self.plan_with(Command::BeginReboots { nodes }, drains).await
     }
 
     /// Only the standby knows whether its copy is unclean, so the state's plan lacks that warning.

@@ -52,6 +52,7 @@ impl Service {
     }
 }
 
+/// Returns the runners of each declared instance, and whether `node` should fetch them.
 fn instance_runners(state: &State, node: NodeId, kept: &Kept) -> Vec<proto::InstanceRunner> {
     let state = &CachedState::new(state);
     let mut listed = Vec::new();
@@ -61,29 +62,35 @@ fn instance_runners(state: &State, node: NodeId, kept: &Kept) -> Vec<proto::Inst
         let spec = desired.as_deref().unwrap_or(&vm.spec);
         let placement = instance.placement.as_deref();
         let is_running = placement.is_some_and(|placed| placed.phase == InstancePhase::Running || placed.is_finished());
-        let is_standby = instance.standby_on(node).is_some();
-        let is_wanted = match kept {
-            Kept::Eligible => could_ever_run(state, node, spec),
-            Kept::Takeovers(instances) => is_standby || instances.contains(id),
-        };
+
+        // The host looks for every runner that the instance may use.
         let replica = usize::from(id.replica);
+        let declared = vm.spec.runners.get(replica);
         let previous = state.rollout(&id.vm).and_then(|rollout| rollout.last_good.runners.get(replica));
         let placed = placement.map(|placement| &placement.unit.runner);
         let arriving = state.migration(id).and_then(|migration| migration.next_runner.as_ref());
-        // Only a migration that falls back to the old hypervisor needs the old runner.
+        let runners: BTreeSet<_> = [declared, previous, placed, arriving].into_iter().flatten().collect();
+
+        let keeps_instance = match kept {
+            Kept::Eligible => could_ever_run(state, node, spec),
+            Kept::Takeovers(instances) => instance.standby_on(node).is_some() || instances.contains(id),
+        };
+        // Only a migration that falls back to the old hypervisor needs the old runner, so prefer the next runner.
         let continued = state.next_runner(id).or(placed);
-        let runners: BTreeSet<_> =
-            vm.spec.runners.get(replica).into_iter().chain(previous).chain(placed).chain(arriving).collect();
-        let uncompared = placement.filter(|placed| placed.node == node).and_then(|_| state.uncompared_runner(id));
-        listed.extend(runners.into_iter().map(|runner| proto::InstanceRunner {
-            instance: id.to_string(),
-            runner: runner.to_string(),
-            is_wanted: (is_wanted && (spec.runners.get(replica) == Some(runner) || continued == Some(runner)))
-                || uncompared.as_ref() == Some(runner),
-            is_unavailable: state.hosts_without(runner).contains(&node),
-            has_next_runner: placed == Some(runner) && continued != placed,
-            is_down: desired.is_some() && !is_running,
-        }));
+        let is_placed_here = placement.is_some_and(|placement| placement.node == node);
+        let uncompared = if is_placed_here { state.uncompared_runner(id) } else { None };
+
+        for runner in runners {
+            let is_current = spec.runners.get(replica) == Some(runner) || continued == Some(runner);
+            listed.push(proto::InstanceRunner {
+                instance: id.to_string(),
+                runner: runner.to_string(),
+                is_wanted: (keeps_instance && is_current) || uncompared.as_ref() == Some(runner),
+                is_unavailable: state.hosts_without(runner).contains(&node),
+                has_next_runner: placed == Some(runner) && continued != placed,
+                is_down: desired.is_some() && !is_running,
+            });
+        }
     }
     listed
 }

@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::host_loss::check_survival;
 use super::host_reports;
+use crate::api::view::standbys::Relays;
 use crate::api::{Service, to_status, view};
 
 /// Maximum time for which one read may block state changes, once it has covered `MIN_PAGE_SIZE` instances.
@@ -24,58 +25,27 @@ const MIN_PAGE_SIZE: usize = 200;
 pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::StatusReply, Status> {
     let reports = &api.host_reports;
     let relays = host_reports::relays(&reports.borrow());
-    let page_after = |state: &State, after: Option<&InstanceId>| {
-        let until = Instant::now() + MAX_READ_TIME;
-        view::page(state, &relays, after, |count| count < MIN_PAGE_SIZE || Instant::now() < until)
-    };
-    let first = handle.read(|state, raft_status| (view::overview(state, raft_status), page_after(state, None)));
+    let first =
+        handle.read(|state, raft_status| (view::overview(state, raft_status), timed_page(state, &relays, None)));
     let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;
-    if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
-        reply.add_problems(handle.recovery_hint().map(|text| {
-            let ErrorText { message, hint } = ErrorText::parse(&text);
-            Problem::new(ProblemCode::QuorumLost, Subject::Cluster, message, hint.unwrap_or_default())
-        }));
-    }
-    if let Some(outlook) = handle.outlook() {
-        let shown = handle
-            .read(|state, _| (view::upgrade::upgrade(state, &outlook, now()), view::upgrade::problem(state, &outlook)));
-        let (upgrade, problem) = shown.map_err(|error| to_status(&error))?;
-        if let Some(cluster) = &mut reply.cluster {
-            cluster.upgrade = Some(upgrade);
-        }
-        reply.add_problems(problem);
-    }
-    let lagging = handle.lagging();
-    if !lagging.is_empty() {
-        for node in reply.nodes.iter_mut().filter(|node| node.alive) {
-            node.out_of_sync |= lagging.contains(&NodeId(node.id));
-        }
-        let slow_disks: Vec<_> = reply
-            .nodes
-            .iter()
-            .filter(|node| node.out_of_sync && host_reports::has_slow_disk(&reports.borrow(), &node.name))
-            .map(|node| NodeId(node.id))
-            .collect();
-        let problems = handle.read(|state, _| view::lagging(state, &lagging, &slow_disks));
-        reply.add_problems(problems.map_err(|error| to_status(&error))?);
-    }
-    if let Some((cluster, certificate)) = reply.cluster.as_mut().zip(handle.certificate()) {
-        cluster.certificate_expires = certificate.expires.0;
-    }
-    let listed = host_reports::listed_servers(&reports.borrow());
-    let unjoined = handle.read(|state, _| view::unjoined::problems(state, listed));
-    reply.add_problems(unjoined.map_err(|error| to_status(&error))?);
-    let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
-    reply.add_problems(api.ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
+
+    show_lost_quorum(handle, &mut reply);
+    show_upgrade(handle, &mut reply)?;
+    show_lagging_servers(api, handle, &mut reply)?;
+    show_certificate_expiry(handle, &mut reply);
+    show_unjoined_servers(api, handle, &mut reply)?;
+    show_own_port_faults(api, &mut reply);
     host_reports::show(&reports.borrow(), Instant::now(), &mut reply);
+
     loop {
         reply.instances.extend(page.instances);
         reply.add_problems(page.problems);
         let Some(last) = page.last else { break };
         tokio::task::yield_now().await;
-        let next = handle.read(|state, _| page_after(state, Some(&last)));
-        page = next.map_err(|error| to_status(&error))?;
+        page = handle.read(|state, _| timed_page(state, &relays, Some(&last))).map_err(|error| to_status(&error))?;
     }
+
+    // These steps amend the instances, so they come after the last page.
     view::leaderless::show_unreachable(&unreachable_without_quorum(api, handle)?, &mut reply);
     if let Some(rebooted) = rebooted_without_quorum(api, handle)? {
         view::leaderless::show_rebooted(&rebooted, &mut reply);
@@ -83,20 +53,114 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
     host_reports::show_suspensions(&reports.borrow(), &mut reply);
     host_reports::show_guests(&reports.borrow(), reply.instances.iter_mut(), &mut reply.problem_details);
     view::snapshots::explain_waits(&mut reply);
+
     let mut survival = check_survival(handle, &api.survival).await?;
-    if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
-        survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
-    }
-    let has_inventories =
-        handle.read(|state, _| state.runners_digest().is_some()).map_err(|error| to_status(&error))?;
-    if !has_inventories && reply.problem_details.iter().any(|one| one.code == ProblemCode::RunnerMissing.as_str()) {
-        survival.unknown.push("whether a failover would choose a host that lacks the runner".to_owned());
-    }
+    add_survival_caveats(handle, &reply, &mut survival)?;
     reply.add_problems(view::survival::problem(&survival));
+
     if let Some(later) = handle.later_epoch() {
         advise_only_rejoin(&later.to_string(), &mut reply);
     }
     Ok(proto::StatusReply { survival: Some(survival), ..reply })
+}
+
+/// Returns the page of instances that follows `after`, and ends it when the time for one read is used up.
+fn timed_page(state: &State, relays: &Relays, after: Option<&InstanceId>) -> view::Page {
+    let until = Instant::now() + MAX_READ_TIME;
+    view::page(state, relays, after, |count| count < MIN_PAGE_SIZE || Instant::now() < until)
+}
+
+fn lacks_quorum(reply: &proto::StatusReply) -> bool {
+    reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum)
+}
+
+/// Adds this host's advice on how to recover, if it has no quorum.
+fn show_lost_quorum(handle: &Handle, reply: &mut proto::StatusReply) {
+    if lacks_quorum(reply)
+        && let Some(text) = handle.recovery_hint()
+    {
+        let ErrorText { message, hint } = ErrorText::parse(&text);
+        reply.add_problems([Problem::new(
+            ProblemCode::QuorumLost,
+            Subject::Cluster,
+            message,
+            hint.unwrap_or_default(),
+        )]);
+    }
+}
+
+/// Adds the outlook for an upgrade of the cluster, and its problem.
+fn show_upgrade(handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
+    let Some(outlook) = handle.outlook() else { return Ok(()) };
+    let (upgrade, problem) = handle
+        .read(|state, _| (view::upgrade::upgrade(state, &outlook, now()), view::upgrade::problem(state, &outlook)))
+        .map_err(|error| to_status(&error))?;
+
+    if let Some(cluster) = &mut reply.cluster {
+        cluster.upgrade = Some(upgrade);
+    }
+    reply.add_problems(problem);
+    Ok(())
+}
+
+/// Marks the reachable servers that do not follow the leader as out of sync, and adds their problems.
+fn show_lagging_servers(api: &Service, handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
+    let lagging = handle.lagging();
+    if lagging.is_empty() {
+        return Ok(());
+    }
+
+    let mut slow_disks = Vec::new();
+    for node in &mut reply.nodes {
+        let id = NodeId(node.id);
+        node.out_of_sync |= node.alive && lagging.contains(&id);
+        if node.out_of_sync && host_reports::has_slow_disk(&api.host_reports.borrow(), &node.name) {
+            slow_disks.push(id);
+        }
+    }
+
+    let problems = handle.read(|state, _| view::lagging(state, &lagging, &slow_disks));
+    reply.add_problems(problems.map_err(|error| to_status(&error))?);
+    Ok(())
+}
+
+fn show_certificate_expiry(handle: &Handle, reply: &mut proto::StatusReply) {
+    if let Some(certificate) = handle.certificate()
+        && let Some(cluster) = &mut reply.cluster
+    {
+        cluster.certificate_expires = certificate.expires.0;
+    }
+}
+
+/// Adds the problems of the servers that hosts list, and that have not joined.
+fn show_unjoined_servers(api: &Service, handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
+    let listed = host_reports::listed_servers(&api.host_reports.borrow());
+    let problems = handle.read(|state, _| view::unjoined::problems(state, listed));
+    reply.add_problems(problems.map_err(|error| to_status(&error))?);
+    Ok(())
+}
+
+fn show_own_port_faults(api: &Service, reply: &mut proto::StatusReply) {
+    let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
+    reply.add_problems(api.ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
+}
+
+/// Adds what the survival check cannot know: it assumes a quorum, and needs inventories to see a missing runner.
+fn add_survival_caveats(
+    handle: &Handle,
+    reply: &proto::StatusReply,
+    survival: &mut proto::Survival,
+) -> Result<(), Status> {
+    if lacks_quorum(reply) {
+        survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
+    }
+
+    let has_inventories =
+        handle.read(|state, _| state.runners_digest().is_some()).map_err(|error| to_status(&error))?;
+    if !has_inventories && reply.problem_details.iter().any(|problem| problem.is(ProblemCode::RunnerMissing)) {
+        survival.unknown.push("whether a failover would choose a host that lacks the runner".to_owned());
+    }
+    Ok(())
 }
 
 /// Replaces all hints on a host of an earlier epoch, because they would give up the hosts that have the current data.

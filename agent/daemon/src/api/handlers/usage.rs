@@ -47,6 +47,7 @@ impl Service {
     ) -> Result<proto::ReadUsageReply, Status> {
         let range = request.range();
         let scope = VmScope::current();
+
         let mut sources = vec![Source::Host];
         if !request.instance.is_empty() {
             let instance: InstanceId = parse(&request.instance)?;
@@ -58,13 +59,14 @@ impl Service {
                 sources.extend(here.cloned().map(Source::Instance));
             })?;
         }
+
         let history = self.instances()?.usage_history();
         in_background(move || {
-            let series = |source: &Source| proto::UsageSeries {
+            let series = sources.iter().map(|source| proto::UsageSeries {
                 instance: source.instance_name(),
                 samples: history.read(source, range, now().0),
-            };
-            Ok(proto::ReadUsageReply { series: sources.iter().map(series).collect() })
+            });
+            Ok(proto::ReadUsageReply { series: series.collect() })
         })
         .await
     }

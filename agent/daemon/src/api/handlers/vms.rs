@@ -98,9 +98,12 @@ impl Service {
 
     /// Returns `error`, or an error that names the VM if `name` is an instance name, as shown in tables.
     pub(crate) fn vm_error(&self, name: &VmName, error: Status) -> Status {
-        // Any other error may mean that the change was applied, and carries its own advice.
-        let is_refused = error.code() == Code::FailedPrecondition;
-        let Some(instance) = name.as_str().parse::<InstanceId>().ok().filter(|_| is_refused) else { return error };
+        // Only a refusal is replaced. Any other error may mean that the change was applied, and carries its own advice.
+        if error.code() != Code::FailedPrecondition {
+            return error;
+        }
+        let Ok(instance) = name.as_str().parse::<InstanceId>() else { return error };
+
         match self.read(|state, _| state.vm(name).is_none() && state.vm(&instance.vm).is_some()) {
             Ok(true) => Status::failed_precondition(format!(
                 "{name} is an instance, not a VM; hint: specify the VM {}",

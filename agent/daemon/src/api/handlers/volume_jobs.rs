@@ -31,17 +31,25 @@ impl Service {
         let mut spec = spec.unwrap_or_default();
         let (jobs, backups) = self.instances()?.volume_jobs();
         let (operation, instance) = validate(&spec)?;
-        if let Some(caller) = Caller::current().filter(|_| !operation.is_listing()) {
+        if !operation.is_listing()
+            && let Some(caller) = Caller::current()
+        {
             caller.require_role(Some(permissions::WORK_ON_VOLUMES), format!("a {operation} job"))?;
         }
-        let target = operation.uses_target().then(|| choose_target(&host, &spec, backups)).transpose()?;
-        spec.target = target.map(|target| target.as_str().to_owned()).unwrap_or_default();
+        spec.target = if operation.uses_target() {
+            choose_target(&host, &spec, backups)?.as_str().to_owned()
+        } else {
+            String::new()
+        };
+
+        // A repeated request gets its job again, unless that would reveal a job outside the caller's scope.
         if let Some(known) = jobs.read(&id) {
             if !VmScope::current().has_job(&known.job) {
                 return Err(Status::already_exists("another job has this id"));
             }
             return Ok(known.job);
         }
+
         let active: Vec<_> =
             jobs.all().into_iter().map(|job| job.record.job).filter(|job| !job.is_finished()).collect();
         if let Some(same) = active.iter().find(|job| does_the_work_of(job, &spec)) {
@@ -52,18 +60,13 @@ impl Service {
                 "{host} already has {MAX_ACTIVE_JOBS} volume jobs; hint: `blixard volume jobs` shows their progress"
             )));
         }
-        let trial = operation.is_trial().then(|| self.complete_trial(&spec.instance, trial)).transpose()?;
+
+        let trial = if operation.is_trial() { Some(self.complete_trial(&spec.instance, trial)?) } else { None };
         let action = describe_request(operation, &spec, trial.as_ref());
         let record = JobRecord { trial, ..JobRecord::new(&host, &id, spec, JobState::Queued) };
-        let failed = |error| Status::internal(error_chain(&error));
-        if operation.needs_renewal() {
-            jobs.renew(&id).map_err(failed)?;
-        }
-        let lock =
-            jobs.try_lock(&id).map_err(failed)?.ok_or_else(|| Status::aborted("the job is already being queued"))?;
-        lock.write(&record).map_err(failed)?;
-        drop(lock);
+        write_new_job(&jobs, &id, operation, &record)?;
         self.volume_job_added.notify_one();
+
         if let Some(words) = action {
             self.record_action(job_action(&words, instance.as_ref()));
         }
@@ -98,6 +101,18 @@ impl Service {
     pub async fn volume_job_added(&self) {
         self.volume_job_added.notified().await;
     }
+}
+
+/// Writes the first record of a job, and releases the job's lock again.
+fn write_new_job(jobs: &JobDir, id: &JobId, operation: VolumeOperation, record: &JobRecord) -> Result<(), Status> {
+    let failed = |error| Status::internal(error_chain(&error));
+    if operation.needs_renewal() {
+        jobs.renew(id).map_err(failed)?;
+    }
+    let Some(lock) = jobs.try_lock(id).map_err(failed)? else {
+        return Err(Status::aborted("the job is already being queued"));
+    };
+    lock.write(record).map_err(failed)
 }
 
 pub(super) fn parse_id(id: &str) -> Result<JobId, Status> {

@@ -10,7 +10,7 @@ use blixard_host::runner::Runner;
 use blixard_model::command::{ImageDigests, NodeInfo};
 use blixard_model::limits;
 use blixard_model::manifest::Manifest;
-use blixard_model::types::{NodeName, NodeRole, Resources};
+use blixard_model::types::{NodeId, NodeName, NodeRole};
 use blixard_proto::api as proto;
 use blixard_proto::api::what_if_request::Change;
 use tonic::Status;
@@ -69,6 +69,7 @@ pub(super) fn read_images(state: &State, manifest: &Manifest) -> (ImageDigests, 
     (digests, absent)
 }
 
+/// Predicts what `change` does to the instances, and whether the cluster then survives the loss of a host.
 fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<proto::WhatIfReply, Status> {
     let mut future = forecast_of(state, raft_status);
     let mut voters = raft_status.voters(state);
@@ -76,17 +77,13 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
     let mut unchecked_needs = BTreeSet::new();
     let mut uncompared = None;
     let mut warnings = Vec::new();
+
     match change {
         Change::Lose(proto::HostNames { names }) => {
             check_size(limits::DECLARED_HOSTS, "lose", names.len())?;
             let lost = names.iter().map(|name| node_named(state, &parse(name)?)).collect::<Result<BTreeSet<_>, _>>()?;
             if voters.breaks_quorum(state, |node| lost.contains(&node)) {
-                let mut plan = forecast::without_quorum(state, |node| lost.contains(&node));
-                floating_moves::add_to_plan(&mut plan, state, state, |address| {
-                    let holder = state.holders()[&address];
-                    (holder.lease.is_none() && !lost.contains(&holder.node)).then_some(holder.node)
-                });
-                return Ok(proto::WhatIfReply { plan: Some(plan), survival: None });
+                return Ok(proto::WhatIfReply { plan: Some(plan_without_quorum(state, &lost)), survival: None });
             }
             is_frozen = future.lose(&lost);
         }
@@ -113,46 +110,79 @@ fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<pr
     }
     future.settle().map_err(failure)?;
     let after = future.state();
+
     let mut plan = forecast::plan(state, &future);
     plan.warnings.extend(warnings);
-    // No host has reported on new runners, so they are among the assumptions of the manifest.
-    let mut survival = survival::check(after, &voters, future.now().into(), Unknowns::as_of(state));
-    let mut starts = Unknowns::as_of(state);
-    for change in future.changes_since(state) {
-        change.to.into_iter().for_each(|node| starts.add_start(after, &change.instance, node));
-    }
-    let assumed = unknowns::of_manifest(state, after, &unchecked_needs);
-    survival.unknown.extend(assumed.iter().cloned());
-    let unknown = [starts.lines(), assumed, Vec::from_iter(uncompared)].concat();
     if is_frozen {
         plan = forecast::while_frozen(state, plan);
     }
+    // No floating address moves while failover is frozen.
+    let holders = if is_frozen { state.holders() } else { after.holders() };
     floating_moves::add_to_plan(&mut plan, state, after, |address| {
-        let holders = if is_frozen { state.holders() } else { after.holders() };
         holders.get(&address).map(|holder| holder.node).filter(|node| after.is_alive(*node))
     });
+
+    // No host has reported on new runners, so the check uses the current reports, and lists these runners among the
+    // assumptions of the manifest.
+    let mut survival = survival::check(after, &voters, future.now().into(), Unknowns::as_of(state));
+    let assumed = unknowns::of_manifest(state, after, &unchecked_needs);
+    survival.unknown.extend(assumed.iter().cloned());
+
+    let unknown = [unconfirmed_starts(state, &future), assumed, Vec::from_iter(uncompared)].concat();
     plan.notes.extend(unknown.iter().map(|what| proto::unknown_line(what)));
     Ok(proto::WhatIfReply { plan: Some(plan), survival: Some(survival) })
 }
 
+/// Returns what happens if the loss of the `lost` nodes ends the quorum.
+fn plan_without_quorum(state: &State, lost: &BTreeSet<NodeId>) -> proto::OperationPlan {
+    let mut plan = forecast::without_quorum(state, |node| lost.contains(&node));
+    // Without a quorum no address moves and no lease is renewed, so an address stays up only on a surviving holder
+    // that needs no lease.
+    floating_moves::add_to_plan(&mut plan, state, state, |address| {
+        let holder = state.holders()[&address];
+        let is_down = holder.lease.is_some() || lost.contains(&holder.node);
+        if is_down { None } else { Some(holder.node) }
+    });
+    plan
+}
+
+/// Describes the starts in `future` whose hosts are not known to have the runner.
+fn unconfirmed_starts(state: &State, future: &Forecast) -> Vec<String> {
+    let mut unknowns = Unknowns::as_of(state);
+    for change in future.changes_since(state) {
+        if let Some(node) = change.to {
+            unknowns.add_start(future.state(), &change.instance, node);
+        }
+    }
+    unknowns.lines()
+}
+
 /// Returns a host like an existing one, by default that with the most memory, with the request's changes.
 fn new_host(state: &State, host: proto::NewHost) -> Result<NodeInfo, Status> {
-    let like = if host.like.is_empty() { None } else { Some(node_named(state, &parse(&host.like)?)?) };
-    let models = state.nodes().iter().filter(|(node, _)| like.is_none_or(|like| like == **node));
-    let model =
-        models.rev().filter_map(|(_, member)| member.info.as_ref()).max_by_key(|info| info.resources.memory_mib);
+    let model = if host.like.is_empty() {
+        // `max_by_key` keeps the last maximum, so the reversal prefers the lowest node id.
+        let registered = state.nodes().values().rev().filter_map(|member| member.info.as_ref());
+        registered.max_by_key(|info| info.resources.memory_mib)
+    } else {
+        let node = node_named(state, &parse(&host.like)?)?;
+        state.nodes().get(&node).and_then(|member| member.info.as_ref())
+    };
     let mut info =
         model.cloned().ok_or_else(|| Status::failed_precondition("the host to copy has not registered yet"))?;
     info.runners = None;
-    let known = info.resources;
-    // The host keeps the ratio of its overcommit.
-    let vcpus = |cpus: u32| info.max_vcpus.map_or(cpus, |real| cpus.saturating_mul(known.cpus) / real.max(1));
-    info.resources = Resources {
-        cpus: host.cpus.map_or(known.cpus, vcpus),
-        memory_mib: host.memory_mib.unwrap_or(known.memory_mib),
-        disk_mib: host.disk_mib.unwrap_or(known.disk_mib),
-    };
-    info.max_vcpus = info.max_vcpus.map(|real| host.cpus.unwrap_or(real));
+
+    match (host.cpus, info.max_vcpus) {
+        (None, _) => {}
+        (Some(cpus), None) => info.resources.cpus = cpus,
+        // The model overcommits its CPUs, and the new host keeps that ratio.
+        (Some(cpus), Some(real_cpus)) => {
+            info.resources.cpus = cpus.saturating_mul(info.resources.cpus) / real_cpus.max(1);
+            info.max_vcpus = Some(cpus);
+        }
+    }
+    info.resources.memory_mib = host.memory_mib.unwrap_or(info.resources.memory_mib);
+    info.resources.disk_mib = host.disk_mib.unwrap_or(info.resources.disk_mib);
+
     check_size(limits::LABELS, "labels", host.labels.len())?;
     for (key, value) in host.labels {
         info.labels.insert(key, value);

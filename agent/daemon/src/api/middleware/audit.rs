@@ -29,18 +29,18 @@ impl Service {
         // The leader checks this too, unless it runs an earlier release.
         limits::check_command(&command).map_err(|excess| to_status(&ProposeError::Limit(excess)))?;
         let handle = self.handle()?;
-        let caller = Caller::current();
+
         let mut record = None;
         let mut trace = None;
-        if let Some(caller) = caller {
+        if let Some(caller) = Caller::current() {
             authorise_command(&caller, &command)?;
-            // An audit record alone must not raise the feature level, which would prevent downgrades.
-            let may_record = |state: &State| state.level().max(Some(command.since())) >= Some(AuditAction::SINCE);
-            let action = self.read(|state, _| command_action(state, &command).filter(|_| may_record(state)))?;
-            record = action.map(|record| AuditAction { user: caller.person, ..record });
-            trace = caller.trace.filter(|_| record.is_some());
+            if let Some(action) = self.read(|state, _| recordable_action(state, &command))? {
+                record = Some(AuditAction { user: caller.person, ..action });
+                trace = caller.trace;
+            }
         }
-        let _span = trace.and_then(|_| Span::begin("commit", trace));
+
+        let _span = if trace.is_some() { Span::begin("commit", trace) } else { None };
         let response = handle.propose_for(command, record, trace).await.map_err(|error| to_status(&error))?;
         match response.reply.refusal() {
             Some(reason) => Err(self.read(|state, _| refusal_status_in(state, reason))?),
@@ -55,6 +55,17 @@ impl Service {
         let Ok(handle) = self.handle() else { return };
         self.runtime.spawn(record(handle, AuditAction { user: person, ..action }));
     }
+}
+
+/// Returns the audit record for `command`, if it has one and the feature level allows it.
+fn recordable_action(state: &State, command: &Command) -> Option<AuditAction> {
+    let action = command_action(state, command)?;
+    // An audit record alone must not raise the feature level, which would prevent downgrades.
+    let level_with_command = state.level().max(Some(command.since()));
+    if level_with_command < Some(AuditAction::SINCE) {
+        return None;
+    }
+    Some(action)
 }
 
 /// Records an action in the events, or else in this host's journal. Outlasts an election or a short loss of the quorum.

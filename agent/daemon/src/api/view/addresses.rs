@@ -43,21 +43,27 @@ pub fn conflicts(
     id: &InstanceId,
     instance: &Instance,
 ) -> Vec<Problem> {
-    let given = instance.addresses().iter().filter(|_| instance.placement.is_some());
-    let addresses = given.flat_map(|given| given.ips.iter().map(move |ip| (&given.network, ip)));
-    let problem = |(network, ip): (&String, &IpAddr)| {
-        let owner = match reserved.reason(network, ip)? {
-            Reservation::Network => "the address of its network".to_owned(),
-            Reservation::Broadcast => "the broadcast address of its network".to_owned(),
-            Reservation::Host(node) => format!("also an address of host {}", state.name_of(node)),
-        };
-        let first = if state.skips_reserved_addresses() { "" } else { "exclude the address from the range, then " };
-        Some(Problem::new(
-            ProblemCode::AddressConflict,
-            Subject::Instance(&id.to_string()),
-            format!("{id} has the address {ip}, which is {owner}"),
-            format!("{first}run `blixard vm restart {id}` to assign another address"),
-        ))
-    };
-    addresses.filter_map(problem).collect()
+    if instance.placement.is_none() {
+        return Vec::new();
+    }
+
+    let mut problems = Vec::new();
+    for given in instance.addresses() {
+        for ip in &given.ips {
+            let owner = match reserved.reason(&given.network, ip) {
+                None => continue,
+                Some(Reservation::Network) => "the address of its network".to_owned(),
+                Some(Reservation::Broadcast) => "the broadcast address of its network".to_owned(),
+                Some(Reservation::Host(node)) => format!("also an address of host {}", state.name_of(node)),
+            };
+            let first = if state.skips_reserved_addresses() { "" } else { "exclude the address from the range, then " };
+            problems.push(Problem::new(
+                ProblemCode::AddressConflict,
+                Subject::Instance(&id.to_string()),
+                format!("{id} has the address {ip}, which is {owner}"),
+                format!("{first}run `blixard vm restart {id}` to assign another address"),
+            ));
+        }
+    }
+    problems
 }

@@ -155,67 +155,27 @@ pub fn unmet_needs(state: &State, id: &InstanceId, node: NodeId) -> Option<Strin
     (!unmet.is_empty()).then(|| unmet.join(", "))
 }
 
+/// Describes an instance's failover mode, apart from what depends on its standby.
 fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
-    let node = placement.and_then(|placement| state.nodes().get(&placement.node));
     let manual_cause = spec.and_then(|spec| state.manual_failover_reason(spec));
     match failover(state, placement, spec) {
         None => String::new(),
+        Some(Failover::Automatic) => explain_automatic(state, placement, spec, manual_cause),
         Some(Failover::Manual) if manual_cause == Some(ManualFailoverReason::Pinned) => {
             format!("no failover, {}: if that host is lost, the instance does not start elsewhere", pinned(spec))
         }
         Some(Failover::Manual) if spec.is_some_and(|spec| spec.disk_mib > 0 && !spec.volumes.is_replicated()) => {
-            let name = state.volumes_on(id).map_or_else(|| "HOST".to_owned(), |node| state.name_of(node));
-            let otherwise = match state.volumes_on(id).and_then(|node| safe_step_on(state, node)) {
-                Some(step) => format!(". {step}"),
-                None => format!(
-                    ", or start all of its VMs with empty volumes with `blixard node confirm-dead {name} --abandon-volumes`"
-                ),
-            };
-            format!(
-                "manual failover, {}: if that host is unreachable, the instance waits for it. If the host is lost for \
-                 good, restore a backup elsewhere with `blixard node confirm-dead {name} && blixard volume restore \
-                 {id} --restart --on HOST`{otherwise}",
-                manual_reason(ManualFailoverReason::LocalState)
-            )
-        }
-        Some(Failover::Automatic) => {
-            let armed = node.and_then(|node| node.lease.arming()).map(|arming| arming.terms);
-            let terms = armed.unwrap_or(state.settings().lease);
-            let lease = terms.lease().as_secs_f64();
-            let wait = placement.map_or(terms.wait(), |placed| failover_wait(state, placed.node, terms)).as_secs_f64();
-            let later = manual_cause.map(|manual_cause| {
-                format!("; failover becomes manual at its next placement, {}", manual_reason(manual_cause))
-            });
-            if manual_cause == Some(ManualFailoverReason::Pinned) {
-                return format!(
-                    "no failover, {}: if that host is unreachable for {lease} s, the instance is stopped and waits \
-                     for the host{}",
-                    pinned(spec),
-                    later.unwrap_or_default()
-                );
-            }
-            let later = later.unwrap_or_default();
-            let start = format!("automatic failover: if its host is unreachable for {lease} s, the instance is");
-            let failover = format!("there and starts elsewhere after {wait} s{later}");
-            match placement.map(|placed| suspension::limit_seconds(state, placed.node)) {
-                Some(Ok(limit)) => format!(
-                    "{start} stopped {failover}. It is suspended first, and resumes with its memory if the host \
-                     returns within {limit} s and nothing has failed over, as after a loss of the quorum"
-                ),
-                Some(Err(why)) => {
-                    format!("{start} stopped {failover}. It is killed without being suspended first, because {why}")
-                }
-                None => format!("{start} stopped {failover}"),
-            }
+            explain_local_volumes(state, id)
         }
         Some(Failover::Manual) => {
-            let why = match (placement, manual_cause) {
-                (_, Some(manual_cause)) => manual_reason(manual_cause),
-                (Some(_), None) if spec.is_some() => {
+            let why = match manual_cause {
+                Some(cause) => manual_reason(cause),
+                None if placement.is_some() && spec.is_some() => {
                     "until its next placement, which `blixard vm restart` triggers".to_owned()
                 }
-                _ => "as set at placement".to_owned(),
+                None => "as set at placement".to_owned(),
             };
+            let node = placement.and_then(|placement| state.nodes().get(&placement.node));
             let name = node.map_or("HOST", |node| node.name.as_str());
             format!(
                 "manual failover, {why}: if its host is unreachable, the instance keeps running and starts elsewhere \
@@ -223,6 +183,62 @@ fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>,
             )
         }
     }
+}
+
+/// Describes automatic failover. With a `manual_cause`, the next placement makes the failover manual.
+fn explain_automatic(
+    state: &State,
+    placement: Option<&Placement>,
+    spec: Option<&VmSpec>,
+    manual_cause: Option<ManualFailoverReason>,
+) -> String {
+    let arming = placement.and_then(|placed| state.nodes().get(&placed.node)?.lease.arming());
+    let terms = arming.map_or(state.settings().lease, |arming| arming.terms);
+    let lease = terms.lease().as_secs_f64();
+    let wait = placement.map_or(terms.wait(), |placed| failover_wait(state, placed.node, terms)).as_secs_f64();
+
+    let later = match manual_cause {
+        Some(cause) => format!("; failover becomes manual at its next placement, {}", manual_reason(cause)),
+        None => String::new(),
+    };
+    if manual_cause == Some(ManualFailoverReason::Pinned) {
+        return format!(
+            "no failover, {}: if that host is unreachable for {lease} s, the instance is stopped and waits \
+             for the host{later}",
+            pinned(spec)
+        );
+    }
+
+    let summary = format!(
+        "automatic failover: if its host is unreachable for {lease} s, the instance is stopped there and starts \
+         elsewhere after {wait} s{later}"
+    );
+    let Some(placement) = placement else { return summary };
+    match suspension::limit_seconds(state, placement.node) {
+        Ok(limit) => format!(
+            "{summary}. It is suspended first, and resumes with its memory if the host returns within {limit} s and \
+             nothing has failed over, as after a loss of the quorum"
+        ),
+        Err(why) => format!("{summary}. It is killed without being suspended first, because {why}"),
+    }
+}
+
+/// Describes the manual failover of an instance whose volumes are not replicated.
+fn explain_local_volumes(state: &State, id: &InstanceId) -> String {
+    let primary = state.volumes_on(id);
+    let name = primary.map_or_else(|| "HOST".to_owned(), |node| state.name_of(node));
+    let otherwise = match primary.and_then(|node| safe_step_on(state, node)) {
+        Some(step) => format!(". {step}"),
+        None => format!(
+            ", or start all of its VMs with empty volumes with `blixard node confirm-dead {name} --abandon-volumes`"
+        ),
+    };
+    format!(
+        "manual failover, {}: if that host is unreachable, the instance waits for it. If the host is lost for \
+         good, restore a backup elsewhere with `blixard node confirm-dead {name} && blixard volume restore \
+         {id} --restart --on HOST`{otherwise}",
+        manual_reason(ManualFailoverReason::LocalState)
+    )
 }
 
 /// Explains why an instance is pinned, listing the host resources that tie it to its node.

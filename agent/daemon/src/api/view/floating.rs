@@ -12,14 +12,15 @@ use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::failover::manual_reason;
 
+/// Returns a problem if the floating `address` of `vm` is down or degraded.
 pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem> {
     let observed = observed_holder(state, address);
     let is_detached = observed.is_some_and(|node| !can_serve(state, node, vm, address));
-    // Such a host also declines an address if its replica fails on a single port.
+    // A host also declines an address if its replica fails on a single port, so a detached host may have a replica.
     let has_replica =
         state.followed_vm(address).is_some() && observed.is_some_and(|node| !lacks_replica(state, node, address));
-    let journal = |host| format!("if this persists, see `journalctl -u blixard-taps -u blixard-fence` on {host}");
     let owner = state.reserved_addresses().hosts.get(&address.into()).map(|node| state.name_of(*node));
+
     let (cause, hint) = match (state.holders().get(&address), observed) {
         _ if owner.is_some() => {
             (format!("is also configured on {}", owner?), "remove it there, or publish another address".to_owned())
@@ -35,7 +36,7 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
         }
         (Some(holder), _) if holder.is_releasing => {
             let host = state.name_of(holder.node);
-            (format!("waits for {host} to release it"), journal(host))
+            (format!("waits for {host} to release it"), journal_hint(&host))
         }
         (Some(holder), Some(node)) if node == holder.node && is_detached && has_replica => {
             let host = state.name_of(node);
@@ -43,10 +44,15 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
                 format!("see the other problems of {host}; if it has none, check its link and its default route");
             (format!("is on {host}, which cannot serve all of its ports"), hint)
         }
-        (Some(holder), Some(node)) if node == holder.node => is_detached.then(|| without_host(state, address))?,
-        (_, Some(node)) => (format!("is still on {}", state.name_of(node)), journal(state.name_of(node))),
+        (Some(holder), Some(node)) if node == holder.node && is_detached => without_host(state, address),
+        (Some(holder), Some(node)) if node == holder.node => return None,
+        (_, Some(node)) => {
+            let host = state.name_of(node);
+            (format!("is still on {host}"), journal_hint(&host))
+        }
         (Some(holder), None) => {
-            (format!("is missing on {}", state.name_of(holder.node)), journal(state.name_of(holder.node)))
+            let host = state.name_of(holder.node);
+            (format!("is missing on {host}"), journal_hint(&host))
         }
         (None, None) if !state.absent().is_empty() => {
             ("may still be on an absent host".to_owned(), "rejoin or remove the absent hosts".to_owned())
@@ -56,6 +62,7 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
         }
         (None, None) => without_host(state, address),
     };
+
     let message = format!("the floating address {address} of {vm} {cause}");
     let code = if observed.is_some() && (has_replica || !is_detached) {
         ProblemCode::ServiceDegraded
@@ -63,6 +70,10 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
         ProblemCode::FloatingAddressDown
     };
     Some(Problem { resource: address.to_string(), ..Problem::new(code, Subject::Vm(vm.as_str()), message, hint) })
+}
+
+fn journal_hint(host: &str) -> String {
+    format!("if this persists, see `journalctl -u blixard-taps -u blixard-fence` on {host}")
 }
 
 /// Returns whether the holder `node` can pass the connections of `vm` on. A VM without a reachable host has its own problem.

@@ -48,7 +48,11 @@ pub fn add_move_to_plan(plan: &mut OperationPlan, state: &State, id: &InstanceId
     add_to_plan(plan, state, state, |address| {
         let holder = state.holders()[&address].node;
         let must_leave = holder == from && loses_replicas(state, address, from, &moved);
-        next_with_replica(state, address, from, &moved).filter(|_| must_leave).or(Some(holder))
+        if must_leave && let Some(next) = next_with_replica(state, address, from, &moved) {
+            Some(next)
+        } else {
+            Some(holder)
+        }
     });
     warn_of_left_behind(plan, state, from, &moved);
 }

@@ -102,7 +102,10 @@ fn with_steps(steps: Vec<PlanStep>, warnings: Vec<String>) -> OperationPlan {
 
 /// Returns whether an instance of an `everywhere` VM is not missing on any eligible host.
 pub(crate) fn is_unneeded(state: &State, capacity: &Capacity, id: &InstanceId) -> bool {
-    let Some(spec) = state.desired_spec(id).filter(|_| state.runs_everywhere(&id.vm)) else { return false };
+    if !state.runs_everywhere(&id.vm) {
+        return false;
+    }
+    let Some(spec) = state.desired_spec(id) else { return false };
     let is_tied = state.volumes_on(id).is_some() || state.instances()[id].placement.is_some();
     is_tied || capacity.spare_replicas(state, id, &spec).contains(&id.replica)
 }

@@ -36,13 +36,15 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
     let reserved = state.reserved_addresses();
     let mut reasons = Reasons::default();
     let mut drains = DrainWaits::new(state, server::now().into());
-    let mut page = Page::default();
     let mut spares = Spares::default();
+
+    let mut page = Page::default();
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     for (id, inner) in state.instances().range::<InstanceId, _>((from, Bound::Unbounded)) {
         if spares.contains(state, &capacity, id) {
             continue;
         }
+
         let mut shown = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut shown, &mut reasons);
         if let Some(copies) = Copies::of(state, &capacity, relays, id) {
@@ -54,6 +56,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(migrations::show_outdated_hypervisor(state, id, &mut shown));
         page.problems.extend(health::problem(&shown, inner, problem_of(&shown)));
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
+
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
         page.problems.extend(rules::problem(state, id));
         page.problems.extend(failover::awaited_restart(state, id));
@@ -63,6 +66,8 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(share_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
         page.problems.extend(addresses::outdated(state, id, inner));
+
+        // This is the least specific reason, so it comes after all others.
         explain_start(state, id, &mut shown);
         page.instances.push(shown);
         if !has_budget(page.instances.len()) {
@@ -77,58 +82,84 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
 pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto::Explained>) -> bool {
     const BATCH_SIZE: usize = 16;
     let state = &CachedState::new(state);
-    let before = known.len();
     let capacity = Capacity::new(state);
     let mut drains = DrainWaits::new(state, server::now().into());
-    // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
-    let vm = name.parse::<VmName>().ok();
-    let one = name.parse::<InstanceId>().ok();
-    let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
     let mut spares = Spares::default();
-    let of_vm = vm.iter().flat_map(|vm| state.instances_of(vm));
-    let named = one.chain(of_vm.filter(|(id, _)| !spares.contains(state, &capacity, id)));
-    let explained = named.skip(before).take(BATCH_SIZE).map(|(id, inner)| {
-        let own = inner.placement.as_ref().map(|placement| placement.node);
-        let mut reasons =
-            state.desired_spec(id).map(|spec| capacity.explain_fully(state, id, &spec)).unwrap_or_default();
-        // The instance already consumes capacity on its current node, which is listed only for what it has lost.
-        reasons.retain_mut(|(node, reasons)| {
-            if Some(*node) != own {
-                return true;
-            }
-            reasons.retain(|reason| matches!(reason, UnfitReason::Lacks(_)));
-            !reasons.is_empty()
-        });
-        let others = reasons.iter().map(|(node, reasons)| (*node, reasons.first().cloned()));
-        let verdict = |(node, obstacle): (NodeId, Option<UnfitReason>)| proto::Verdict {
-            node: state.name_of(node),
-            obstacle: obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default(),
-        };
-        let verdicts = others.map(verdict).collect();
-        let move_targets = standbys::targets(state, &capacity, id).into_iter().map(verdict).collect();
-        let mut instance = instance(state, id, inner);
-        explain_pending(state, &capacity, id, &mut instance, &mut Reasons::default());
-        if let Some(copies) = Copies::of(state, &capacity, relays, id) {
-            copies.show(&mut instance);
-        }
-        migrations::show(state, relays, id, &mut instance);
-        explain_drain(state, &mut drains, id, &mut instance);
-        explain_start(state, id, &mut instance);
-        let placement = inner.placement.as_deref();
-        let failover = failover::explained(state, id, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
-        proto::Explained {
-            instance: Some(instance),
-            verdicts,
-            failover,
-            move_targets,
-            floating: super::floating::explained(state, &id.vm),
-            migration: migrations::explained(state, id),
-            rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
-            ineligible: reasons.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
-        }
-    });
-    known.extend(explained);
+
+    // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
+    let as_instance = name.parse::<InstanceId>().ok().and_then(|id| state.instances().get_key_value(&id));
+    let as_vm = name.parse::<VmName>().ok();
+    let replicas = as_vm.iter().flat_map(|vm| state.instances_of(vm));
+    let named = as_instance.into_iter().chain(replicas.filter(|(id, _)| !spares.contains(state, &capacity, id)));
+
+    let before = known.len();
+    for (id, inner) in named.skip(before).take(BATCH_SIZE) {
+        known.push(explain_instance(state, &capacity, relays, &mut drains, id, inner));
+    }
     known.len() == before + BATCH_SIZE
+}
+
+/// Returns the view of an instance, with the verdict of each node and what a failover or a migration would do.
+fn explain_instance(
+    state: &CachedState<'_>,
+    capacity: &Capacity,
+    relays: &Relays,
+    drains: &mut DrainWaits<'_>,
+    id: &InstanceId,
+    inner: &Instance,
+) -> proto::Explained {
+    let placement = inner.placement.as_deref();
+    let unfit = unfit_reasons(state, capacity, id, placement);
+    let verdicts = unfit.iter().map(|(node, reasons)| verdict(state, *node, reasons.first())).collect();
+    let targets = standbys::targets(state, capacity, id);
+    let move_targets = targets.iter().map(|(node, obstacle)| verdict(state, *node, obstacle.as_ref())).collect();
+
+    let mut shown = instance(state, id, inner);
+    explain_pending(state, capacity, id, &mut shown, &mut Reasons::default());
+    if let Some(copies) = Copies::of(state, capacity, relays, id) {
+        copies.show(&mut shown);
+    }
+    migrations::show(state, relays, id, &mut shown);
+    explain_drain(state, drains, id, &mut shown);
+    explain_start(state, id, &mut shown);
+
+    let failover = failover::explained(state, id, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
+    proto::Explained {
+        instance: Some(shown),
+        verdicts,
+        failover,
+        move_targets,
+        floating: super::floating::explained(state, &id.vm),
+        migration: migrations::explained(state, id),
+        rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
+        ineligible: unfit.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
+    }
+}
+
+/// Returns each node with all reasons why it cannot run an instance.
+fn unfit_reasons(
+    state: &CachedState<'_>,
+    capacity: &Capacity,
+    id: &InstanceId,
+    placement: Option<&Placement>,
+) -> Vec<(NodeId, Vec<UnfitReason>)> {
+    let Some(spec) = state.desired_spec(id) else { return Vec::new() };
+    let mut unfit = capacity.explain_fully(state, id, &spec);
+    let Some(placement) = placement else { return unfit };
+
+    // The instance already consumes capacity on its current node, so that node is listed only if it lacks a need.
+    unfit.retain_mut(|(node, reasons)| {
+        if *node != placement.node {
+            return true;
+        }
+        reasons.retain(|reason| matches!(reason, UnfitReason::Lacks(_)));
+        !reasons.is_empty()
+    });
+    unfit
+}
+
+fn verdict(state: &State, node: NodeId, obstacle: Option<&UnfitReason>) -> proto::Verdict {
+    proto::Verdict { node: state.name_of(node), obstacle: obstacle.map(ToString::to_string).unwrap_or_default() }
 }
 
 fn ineligible(state: &State, id: &InstanceId, node: NodeId, reasons: &[UnfitReason]) -> Vec<proto::Ineligibility> {
@@ -150,19 +181,23 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
     let declared = state.declaring_vm(id);
     let vm = declared.as_deref();
     let (shown, since, reason) = shown_state(state, id, inner, vm);
-    let placement = inner.placement.as_ref();
-    let declared = || vm.map(|vm| state.request(&vm.spec));
-    let request = placement.map(|placement| placement.request).or_else(declared).unwrap_or_default();
-    let runner = placement.map(|placement| placement.unit.runner.to_string());
-    let declared = || vm.and_then(|vm| vm.spec.runners.get(usize::from(id.replica))).map(ToString::to_string);
-    let failover = failover::failover(state, placement.map(|placement| &**placement), vm.map(|vm| &vm.spec));
+    let placement = inner.placement.as_deref();
+
+    // A placed instance shows what it runs with, and any other shows what its VM declares.
+    let (request, runner, disk_limits) = match (placement, vm) {
+        (Some(placement), _) => (placement.request, Some(&placement.unit.runner), state.disk_limits(placement)),
+        (None, Some(Vm { spec, .. })) => {
+            (state.request(spec), spec.runners.get(usize::from(id.replica)), spec.disk_limits)
+        }
+        (None, None) => Default::default(),
+    };
+    let failover = failover::failover(state, placement, vm.map(|vm| &vm.spec));
     let owner = vm.map_or("", |vm| match vm.owner {
         Owner::Manifest => "manifest",
         Owner::Cli => "cli",
     });
-    let disk_limits = placement.map(|placement| state.disk_limits(placement));
-    let disk_limits = disk_limits.or(vm.map(|vm| vm.spec.disk_limits)).unwrap_or_default();
-    let previous_node = inner.transit().from.filter(|_| shown == InstanceState::Pending);
+    let previous_node = if shown == InstanceState::Pending { inner.transit().from } else { None };
+
     proto::Instance {
         name: id.to_string(),
         vm: id.vm.to_string(),
@@ -170,14 +205,14 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         state: shown.to_string(),
         node: placement.map(|placement| state.name_of(placement.node)).unwrap_or_default(),
         previous_node: previous_node.map(|node| state.name_of(node)).unwrap_or_default(),
-        exited_before_loss: shown == InstanceState::Unknown && placement.is_some_and(|placement| has_exited(placement)),
+        exited_before_loss: shown == InstanceState::Unknown && placement.is_some_and(has_exited),
         since: since.0,
         restarts: inner.restarts_on_host(),
         earlier_restarts: inner.restarts_on_host() - placement.map_or(0, |placement| placement.restarts),
         reason,
-        // A migration takes a generation before the placement does.
+        // A migration takes a new generation before the placement has it, so show that of the placement.
         generation: placement.map_or(inner.generation, |placement| placement.unit.generation).0,
-        runner: runner.or_else(declared).unwrap_or_default(),
+        runner: runner.map(ToString::to_string).unwrap_or_default(),
         next_runner: state
             .uncompared_runner(id)
             .as_ref()
@@ -219,21 +254,17 @@ fn shown_state(
     inner: &Instance,
     vm: Option<&Vm>,
 ) -> (InstanceState, Timestamp, String) {
-    let Some(placement) = &inner.placement else {
-        if let Some(end) = vm.and_then(|vm| inner.final_exit(id, &vm.spec)) {
-            let (shown, reason) = shown_exit(end.exit, String::new());
-            return (shown, end.at, reason);
-        }
-        let stopped = vm.is_some_and(|vm| !vm.running);
-        let how = if stopped { format!("run `blixard vm start {}` to start it", id.vm) } else { String::new() };
-        let how = inner.last_exit().filter(|_| stopped).map(|exit| format!("{exit}; {how}")).unwrap_or(how);
-        return (if stopped { InstanceState::Stopped } else { InstanceState::Pending }, Timestamp(0), how);
-    };
-    let unreachable = state.node_liveness(placement.node).filter(|status| !status.alive);
-    if let Some(status) = unreachable.filter(|_| !failover::is_known_stopped(state, placement)) {
+    let Some(placement) = &inner.placement else { return unplaced_state(id, inner, vm) };
+
+    if let Some(status) = state.node_liveness(placement.node)
+        && !status.alive
+        && !failover::is_known_stopped(state, placement)
+    {
         let exited = if has_exited(placement) { "last seen exited; " } else { "" };
         return (InstanceState::Unknown, status.since, format!("{exited}{}", failover::unknown(state, id, placement)));
     }
+
+    // The phase gives the default reason. The first of the more specific reasons below replaces it.
     let (shown, reason) = shown_phase(placement, vm);
     if placement.stopping && state.shutdown().is_some() {
         return (shown, placement.phase_since, StopReason::ClusterShutdown.to_string());
@@ -255,9 +286,28 @@ fn shown_state(
     if inner.failed_start().is_some() && !state.runs_everywhere(&id.vm) && tries_another_host(state, placement) {
         return (InstanceState::Starting, placement.phase_since, reason);
     }
-    let awaited =
-        awaited_vm(state, id, server::now().into()).map(|vm| format!("waiting for {vm} to become ready (after)"));
-    (shown, placement.phase_since, awaited.unwrap_or(reason))
+    if let Some(awaited) = awaited_vm(state, id, server::now().into()) {
+        return (shown, placement.phase_since, format!("waiting for {awaited} to become ready (after)"));
+    }
+    (shown, placement.phase_since, reason)
+}
+
+/// Like [`shown_state`], for an instance without a placement.
+fn unplaced_state(id: &InstanceId, inner: &Instance, vm: Option<&Vm>) -> (InstanceState, Timestamp, String) {
+    if let Some(end) = vm.and_then(|vm| inner.final_exit(id, &vm.spec)) {
+        let (shown, reason) = shown_exit(end.exit, String::new());
+        return (shown, end.at, reason);
+    }
+    if vm.is_none_or(|vm| vm.running) {
+        return (InstanceState::Pending, Timestamp(0), String::new());
+    }
+
+    let hint = format!("run `blixard vm start {}` to start it", id.vm);
+    let reason = match inner.last_exit() {
+        Some(exit) => format!("{exit}; {hint}"),
+        None => hint,
+    };
+    (InstanceState::Stopped, Timestamp(0), reason)
 }
 
 /// Returns whether a start has failed on a host that lacks the runner, and the scheduler is about to give that host up.
@@ -347,7 +397,10 @@ fn explain_drain(
 
 /// Fills in the reason of a start that nothing delays.
 fn explain_start(state: &State, id: &InstanceId, shown: &mut proto::Instance) {
-    match state.health(id).filter(|_| shown.reason.is_empty()) {
+    if !shown.reason.is_empty() {
+        return;
+    }
+    match state.health(id) {
         Some(Health::Starting) => shown.reason.push_str("waiting for the guest to boot"),
         Some(Health::Reconfiguring) => shown.reason.push_str("applying new settings without a restart"),
         _ => {}
@@ -380,36 +433,45 @@ fn outdated_problem(
     id: &InstanceId,
     inner: &Instance,
 ) -> Option<Problem> {
-    let placement = inner.placement.as_ref().filter(|_| state.is_outdated(id))?;
-    let spec = state.desired_spec(id)?;
-    let blocked = |why: String| {
-        Problem::new(
-            ProblemCode::UpdateBlocked,
-            Subject::Instance(&id.to_string()),
-            format!("{id} still runs its previous configuration: {why}"),
-            format!("change the configuration or the hosts; `blixard explain {id}` shows each host's reason"),
-        )
-    };
-    // An active rollout reports this itself.
-    if let Some(user) = state.runner_user(id, &spec).filter(|_| state.update_start(id).is_none()) {
-        return Some(blocked(format!("its new runner is still in use by {user}")));
+    let placement = inner.placement.as_ref()?;
+    if !state.is_outdated(id) {
+        return None;
     }
+    let spec = state.desired_spec(id)?;
+
+    // An active rollout reports a runner in use itself, so report it only for an instance that no rollout is updating.
+    if let Some(user) = state.runner_user(id, &spec)
+        && state.update_start(id).is_none()
+    {
+        return Some(update_blocked(id, &format!("its new runner is still in use by {user}")));
+    }
+
     let obstacle = match capacity.change(state, id, placement, &spec)? {
         PlacementChange::Blocked(obstacle) => obstacle,
         PlacementChange::Move(obstacle) if !obstacle.evicts() => {
             let why = pending_reason(state, &capacity.explain_if_infeasible(state, id, &spec)?);
-            return Some(blocked(why));
+            return Some(update_blocked(id, &why));
         }
         _ => return None,
     };
+
     let node = state.name_of(placement.node);
     let is_tied = placement.request.disk_mib > 0 && !obstacle.awaits_switch();
     let volumes = if is_tied { " (has the instance's volumes)" } else { "" };
-    let mut problem = blocked(format!("{node}{volumes}: {obstacle}"));
+    let mut problem = update_blocked(id, &format!("{node}{volumes}: {obstacle}"));
     if matches!(obstacle, UnfitReason::Lacks(Need::Network(_) | Need::Usb(_))) {
         problem.hint = obstacle.remedy(id, &node);
     }
     Some(problem)
+}
+
+fn update_blocked(id: &InstanceId, why: &str) -> Problem {
+    Problem::new(
+        ProblemCode::UpdateBlocked,
+        Subject::Instance(&id.to_string()),
+        format!("{id} still runs its previous configuration: {why}"),
+        format!("change the configuration or the hosts; `blixard explain {id}` shows each host's reason"),
+    )
 }
 
 /// Returns a problem if the shared storage of an instance is missing or hangs on its host.

@@ -21,6 +21,7 @@ pub fn show_unreachable(unreachable: &BTreeSet<NodeId>, reply: &mut proto::Statu
         problems.push(Problem::new(ProblemCode::HostUnreachable, Subject::Host(&node.name), message, HOST_HINT));
         hosts.insert(node.name.clone());
     }
+
     let mut unknown = BTreeSet::new();
     for instance in reply.instances.iter_mut().filter(|instance| hosts.contains(&instance.node)) {
         show_unknown(instance);
@@ -29,6 +30,7 @@ pub fn show_unreachable(unreachable: &BTreeSet<NodeId>, reply: &mut proto::Statu
         problems.push(Problem::new(ProblemCode::InstanceUnknown, Subject::Instance(&instance.name), message, hint));
         unknown.insert(instance.name.clone());
     }
+
     for service in &mut reply.services {
         service.ready.retain(|replica| !unknown.contains(replica));
     }

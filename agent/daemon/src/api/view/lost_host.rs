@@ -23,6 +23,7 @@ pub fn problem(state: &State, raft_status: &RaftStatus, host: &proto::Node) -> P
             if state.must_rejoin(node) { format!("{rejoin}. If it is permanently lost, {remove}") } else { remove };
         return Problem::new(ProblemCode::HostDead, Subject::Host(name), message, hint);
     }
+
     let start = if state.must_rejoin(node) {
         rejoin.as_str()
     } else if host.availability() == Some(Availability::Rebooting) || state.is_reboot_requested(node) {
@@ -41,10 +42,12 @@ pub fn problem(state: &State, raft_status: &RaftStatus, host: &proto::Node) -> P
     } else {
         String::new()
     };
+
     let mut facts = vec![format!("host {name} is unreachable")];
     if raft_status.has_quorum() && state.absent().is_empty() && state.shutdown().is_none() {
         facts.extend(outlook(state, node));
     }
+
     let hint = format!("{start}. If it is permanently lost, power it off{promote}; {remove}");
     Problem::new(ProblemCode::HostUnreachable, Subject::Host(name), facts.join("; "), hint)
 }
@@ -88,6 +91,7 @@ pub(super) fn outlook(state: &State, node: NodeId) -> Vec<String> {
             moving += 1;
         }
     }
+
     let mut facts = Vec::new();
     if moving > 0 {
         let arming = state.nodes().get(&node).and_then(|member| member.lease.arming());

@@ -24,6 +24,7 @@ pub fn shortfall_text(Shortfall { ready, min_available, awaited, is_temporary }:
 pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (String, Option<Problem>) {
     let host = state.name_of(node);
     let repeat = drain_command(state, node, state.drain_live_mode(node));
+
     let (what, hint) = match wait {
         DrainWait::Budget(shortfall) => {
             let awaited = &shortfall.awaited;
@@ -57,6 +58,8 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
             ("another host that can run it".to_owned(), Some(hint))
         }
     };
+
+    // Only a wait that needs an operator has a hint, and only such a wait is reported as a problem.
     let problem = hint.map(|hint| {
         let message = format!("{id} cannot leave {host}: it is waiting for {what}");
         Problem::new(ProblemCode::DrainBlocked, Subject::Instance(&id.to_string()), message, hint)
@@ -140,11 +143,10 @@ pub fn reboots(state: &State, lagging: &[NodeId], clock: Clock) -> Option<proto:
         RebootWait::Server(node) => Some(format!("server {} is unreachable", state.name_of(node))),
         RebootWait::Instance(id) => Some(format!("{id} is not ready yet")),
         RebootWait::Removal(node) => Some(format!("{} is being removed", state.name_of(node))),
-        RebootWait::Drain(node) => {
-            let task = state.tasks_on(node).next().filter(|_| state.placed_on(node).next().is_none());
-            task.map(|task| format!("{task} is still running"))
+        RebootWait::Drain(node) if state.placed_on(node).next().is_none() => {
+            state.tasks_on(node).next().map(|task| format!("{task} is still running"))
         }
-        RebootWait::Boot(_) => None,
+        RebootWait::Drain(_) | RebootWait::Boot(_) => None,
     });
     Some(proto::Reboots {
         now: reboots.current.map(|node| state.name_of(node)).unwrap_or_default(),

@@ -31,6 +31,7 @@ pub fn complete(
         }
         Err(error) => return (declared, vec![format!("where the instances run afterwards: {error}")]),
     };
+
     let outcomes = Outcomes {
         before: start.state(),
         after: CachedState::new(future.state()),
@@ -38,7 +39,9 @@ pub fn complete(
         capacity_before: Capacity::new(start.state()),
         capacity: Capacity::new(future.state()),
     };
-    let mut planned: BTreeMap<_, _> = declared.into_iter().map(|change| (change.instance.clone(), change)).collect();
+
+    // The manifest also affects instances whose declarations do not change, so these need entries too.
+    let mut changes: BTreeMap<_, _> = declared.into_iter().map(|change| (change.instance.clone(), change)).collect();
     let newly_violated = manifest.instances().filter(|id| outcomes.new_violation(id).is_some());
     for instance in effects.into_iter().map(|Change { instance, .. }| instance).chain(newly_violated) {
         let unchanged = PlannedChange {
@@ -48,17 +51,21 @@ pub fn complete(
             live: None,
             volumes: None,
         };
-        planned.entry(instance).or_insert(unchanged);
+        changes.entry(instance).or_insert(unchanged);
     }
-    let with_outcome = |change: PlannedChange| match outcomes.after.desired_spec(&change.instance) {
-        // The desired spec is the previous one while an update is postponed. A VM of `vm create` has no other.
-        Some(desired) => {
-            let spec = manifest.vms.get(&change.instance.vm).unwrap_or(&desired);
-            outcomes.complete(change, spec)
-        }
-        None => Some(change),
-    };
-    let planned = planned.into_values().filter_map(with_outcome).filter(|change| !change.why.is_empty()).collect();
+
+    let mut planned = Vec::new();
+    for change in changes.into_values() {
+        let Some(desired) = outcomes.after.desired_spec(&change.instance) else {
+            planned.push(change);
+            continue;
+        };
+        // The desired spec is the previous one while an update is postponed, so prefer that of the manifest. A VM of
+        // `vm create` has only the desired spec.
+        let spec = manifest.vms.get(&change.instance.vm).unwrap_or(&desired);
+        planned.extend(outcomes.complete(change, spec));
+    }
+    planned.retain(|change| !change.why.is_empty());
     (planned, unknowns::of_manifest(start.state(), future.state(), &unchecked))
 }
 
@@ -107,8 +114,13 @@ impl Outcomes<'_> {
         Some(PlannedChange { action, why: format!("{}{separator}{outcome}", change.why), live: None, ..change })
     }
 
+    /// Returns the rule that an instance violates afterwards, unless it has already violated one before.
     fn new_violation(&self, id: &InstanceId) -> Option<UnfitReason> {
-        violated_rule(&self.after, id).filter(|_| violated_rule(self.before, id).is_none())
+        let rule = violated_rule(&self.after, id)?;
+        if violated_rule(self.before, id).is_some() {
+            return None;
+        }
+        Some(rule)
     }
 
     fn describe_move(&self, id: &InstanceId, was: &Placement, is: &Placement, spec: &VmSpec) -> String {

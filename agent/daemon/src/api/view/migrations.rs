@@ -31,18 +31,19 @@ pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut 
         &Outcome::Completed { pause_ms, total_ms } => proto::LastMigration { pause_ms, total_ms, error: String::new() },
         Outcome::Failed { failure, .. } => proto::LastMigration { error: failure.to_string(), ..<_>::default() },
     });
+
     let current = state.migration(id);
-    let Some(to) = current.map(|one| one.to).or_else(|| Some(state.migration_request(id)?.to)) else { return };
-    let host = state.name_of(to);
-    let awaits_copy = state.standby(id).is_some_and(|standby| standby.copy != CopyState::InSync);
-    let hosts = state.running_placement(id).map(|placement| placement.node).into_iter().chain([to]);
-    let awaits_turn = hosts.flat_map(|node| state.migrations_on(node)).any(|other| state.migration(other).is_some());
-    let source = current.filter(|migration| migration.phase == Phase::Copying).map(|migration| migration.from);
-    let progress = source.and_then(|node| relays.get(&state.nodes().get(&node)?.name)?.get(id)?.memory);
+    let to = match (current, state.migration_request(id)) {
+        (Some(migration), _) => migration.to,
+        (None, Some(request)) => request.to,
+        (None, None) => return,
+    };
+    let progress = match current {
+        Some(migration) if migration.phase == Phase::Copying => memory_progress(state, relays, id, migration.from),
+        _ => None,
+    };
     let (phase, what) = match current.map(|migration| migration.phase) {
-        None if awaits_copy => (MigrationPhase::Waiting, "waiting for the copy of its volumes"),
-        None if awaits_turn => (MigrationPhase::Waiting, "waiting for another migration to end"),
-        None => (MigrationPhase::Waiting, "about to begin"),
+        None => (MigrationPhase::Waiting, why_not_begun(state, id, to)),
         Some(Phase::Checking | Phase::Preparing) => (MigrationPhase::Preparing, "starting its runner there"),
         // The source reports no progress while it waits for its lock on the volumes, and while it syncs them.
         Some(Phase::Copying) if progress.is_none() && state.standby(id).is_some() => (
@@ -53,10 +54,30 @@ pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut 
         Some(Phase::Activating) => (MigrationPhase::Resuming, "resuming it there"),
         Some(Phase::Aborting) => (MigrationPhase::Aborting, "failed, and waiting for its host to confirm that"),
     };
+
+    let host = state.name_of(to);
     if shown.state() == Some(InstanceState::Running) {
         shown.reason = format!("migrating live to {host}; {what}");
     }
     shown.migration = Some(proto::Migration { host, phase: phase.to_string(), progress });
+}
+
+/// Returns how far the copy of an instance's memory has come, according to the relay of its `source`.
+fn memory_progress(state: &State, relays: &Relays, id: &InstanceId, source: NodeId) -> Option<proto::MemoryProgress> {
+    let host = &state.nodes().get(&source)?.name;
+    relays.get(host)?.get(id)?.memory
+}
+
+/// Returns what a requested migration to `to` waits for.
+fn why_not_begun(state: &State, id: &InstanceId, to: NodeId) -> &'static str {
+    if state.standby(id).is_some_and(|standby| standby.copy != CopyState::InSync) {
+        return "waiting for the copy of its volumes";
+    }
+    let hosts = state.running_placement(id).map(|placement| placement.node).into_iter().chain([to]);
+    if hosts.flat_map(|node| state.migrations_on(node)).any(|other| state.migration(other).is_some()) {
+        return "waiting for another migration to end";
+    }
+    "about to begin"
 }
 
 /// Returns the problem of a migration whose last step is overdue. That step has no timeout, because nothing can replace it.
@@ -84,7 +105,11 @@ pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<
 
 /// Marks an instance that still runs on the hypervisor of an earlier runner, and returns its notice.
 pub(super) fn show_outdated_hypervisor(state: &State, id: &InstanceId, shown: &mut proto::Instance) -> Option<Problem> {
-    let placement = state.observed_placement(id).filter(|_| state.has_outdated_hypervisor(id))?;
+    let placement = state.observed_placement(id)?;
+    if !state.has_outdated_hypervisor(id) {
+        return None;
+    }
+
     let can_migrate = blocked_reason(state, id).is_none()
         && live_mode(state, id, LiveMode::Auto) != LiveMode::Never
         && !state.runs_everywhere(&id.vm)
@@ -94,6 +119,7 @@ pub(super) fn show_outdated_hypervisor(state: &State, id: &InstanceId, shown: &m
                 && target_reason(state, id, node).is_none()
         });
     shown.outdated_hypervisor = Some(proto::OutdatedHypervisor { can_migrate });
+
     let migrate = if can_migrate { "`blixard vm move --outdated` to migrate it live, or " } else { "" };
     let message = format!("{id} still runs on the QEMU of an earlier configuration");
     let hint = format!("run {migrate}`blixard vm restart {id}`");

@@ -75,12 +75,16 @@ fn tunnel_problem(state: &State, node: NodeId, peers: &[NodeId], fault: PathFaul
 
 /// Returns each private network, with the address of `node` if it has set that network up.
 pub fn of_host(state: &State, node: NodeId) -> Vec<proto::Attachment> {
-    let networks = state.private_networks().iter().map(|(name, network)| {
+    let slot = state.nodes().get(&node).and_then(|member| member.slot);
+    let mut attachments = Vec::new();
+    for (name, network) in state.private_networks() {
         let is_set_up =
             state.node_info(node).is_some_and(|info| info.capabilities.contains(&Need::Network(name.clone())));
-        let slot = state.nodes().get(&node).and_then(|own| own.slot).filter(|_| is_set_up);
-        let address = slot.map(|slot| format!("{}/{}", network.subnet.host(slot), network.subnet.prefix()));
-        proto::Attachment { network: name.to_string(), addresses: Vec::from_iter(address), dns_name: String::new() }
-    });
-    networks.collect()
+        let mut addresses = Vec::new();
+        if is_set_up && let Some(slot) = slot {
+            addresses.push(format!("{}/{}", network.subnet.host(slot), network.subnet.prefix()));
+        }
+        attachments.push(proto::Attachment { network: name.to_string(), addresses, dns_name: String::new() });
+    }
+    attachments
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::predict::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
-use blixard_core::state::{Node, State};
+use blixard_core::state::State;
 use blixard_model::command::Command;
 use blixard_model::health::Health;
 use blixard_model::manifest::LiveMode;
@@ -62,6 +62,7 @@ pub fn of_command(
         next_standbys: BTreeMap::new(),
         unknowns: Unknowns::as_of(state),
     };
+
     if let Some(drain) = drain_of(state, raft_status, command, drains) {
         let predicted = drain_plan(start, &drain).map_err(failure)?;
         live_migration::check_drain(&predicted, drains.requested)?;
@@ -77,6 +78,7 @@ pub fn of_command(
             )));
         }
     }
+
     match *command {
         Command::SetAvailability { node, availability, abandon_volumes, .. } => {
             if availability == Availability::Draining && !drains.moves_volumes {
@@ -114,6 +116,7 @@ pub fn of_command(
         }
         _ => {}
     }
+
     if let Command::Move { instance, to, .. }
     | Command::MoveVolumes { instance, to, .. }
     | Command::Migrate { instance, to, .. } = command
@@ -204,6 +207,7 @@ impl Planner<'_> {
         self.evacuate(node, &format!("until another host joins as {host}"));
         self.lose_standbys(node, "until another host has a copy");
         self.plan.notes.push(format!("{host} leaves the cluster"));
+
         if state.directories().next().is_some() {
             self.plan.warnings.push(format!(
                 "snapshots stay on the host that took them, so any on {host} can no longer be used; `blixard volume \
@@ -216,19 +220,21 @@ impl Planner<'_> {
                  the newest volumes on the other hosts"
             ));
         }
+
         if dead {
             self.assume_dead(node);
         } else {
             self.await_tasks(node);
         }
+
         if abandon_volumes {
             self.abandon_volumes_on(node);
-            let directories = state.directories_on(node).iter().filter_map(|directory| directory.name.parse().ok());
-            let is_only_retained = |id: &InstanceId| {
-                state.volumes_on(id).is_none() && state.retained_volumes(id).is_some_and(|home| home.node == node)
-            };
-            for id in directories.filter(is_only_retained) {
-                self.plan.warnings.push(format!("the retained volumes of {id} on {host} are abandoned"));
+            for directory in state.directories_on(node) {
+                let Ok(id) = directory.name.parse::<InstanceId>() else { continue };
+                if state.volumes_on(&id).is_none() && state.retained_volumes(&id).is_some_and(|home| home.node == node)
+                {
+                    self.plan.warnings.push(format!("the retained volumes of {id} on {host} are abandoned"));
+                }
             }
         }
         self.plan.destructive = true;
@@ -276,6 +282,7 @@ impl Planner<'_> {
     /// Adds what else a move to `to` causes, and warns if the instance does not stay there.
     fn follow_move(&mut self, start: &Forecast, command: &Command, id: &InstanceId, to: NodeId) -> Result<(), Status> {
         floating_moves::add_move_to_plan(&mut self.plan, self.state, id, to);
+
         let start = &start.clone().with_work_limit(forecast::MAX_PLAN_WORK);
         let mut future = start.clone();
         future.request(command.clone()).map_err(failure)?;
@@ -283,18 +290,20 @@ impl Planner<'_> {
             self.plan.notes.push(unknown_line("what else the move causes, because the cluster is changing too much"));
             return Ok(());
         };
+
         effects.retain(|change| change.instance != *id);
         let steps = forecast::steps(self.state, &future, effects);
         self.plan.destructive |= steps.iter().any(|step| step.action == PlanStep::DOWN);
         self.plan.steps.extend(steps);
         self.unknowns.add_start(self.state, id, to);
+
         let after = future.state();
         let end = after.running_placement(id).map(|placement| placement.node);
         if end != Some(to) && after.is_desired(id) {
-            let fate = end.map_or_else(
-                || "it would be down".to_owned(),
-                |node| format!("it would run on {}", after.name_of(node)),
-            );
+            let fate = match end {
+                Some(node) => format!("it would run on {}", after.name_of(node)),
+                None => "it would be down".to_owned(),
+            };
             self.plan.warnings.push(format!("{id} does not end up on {}: {fate}", after.name_of(to)));
         }
         Ok(())
@@ -307,25 +316,12 @@ impl Planner<'_> {
         let mut stops = Vec::new();
         let mut moved = Vec::new();
         for departure in departures {
-            let Departure { instance: id, from, outcome, .. } = &departure;
             self.explain_departure(&departure);
-            let until = unmet_needs(self.state, id, *from)
-                .map_or_else(|| until.to_owned(), |needs| format!("{until} and provides {needs} again"));
-            let Some(mut why) = self.describe(&departure, &until) else { continue };
-            if let Some(by) = &departure.preempted_by {
-                why = format!("preempted by {by}; {why}");
-                self.plan.destructive = true;
-            }
-            if let Some(shortfall) = &departure.shortfall {
-                why = format!("{why}; first waits for {}", shortfall_text(shortfall));
-            }
-            let action = match outcome {
-                DrainOutcome::Stops => PlanStep::STOP,
-                _ if outcome.is_down() => PlanStep::DOWN,
-                _ => MOVE,
-            };
-            let host = self.state.name_of(*from);
-            self.plan.steps.push(PlanStep { instance: id.to_string(), action: action.to_owned(), host, why });
+            let Some(step) = self.departure_step(&departure, until) else { continue };
+            self.plan.steps.push(step);
+            self.plan.destructive |= departure.preempted_by.is_some();
+
+            let Departure { instance: id, outcome, .. } = &departure;
             if let Some(to) = outcome.target() {
                 self.unknowns.add_start(self.state, id, to);
                 moved.push((id.clone(), to));
@@ -335,11 +331,36 @@ impl Planner<'_> {
                 stops.push((departure.instance, departure.outcome));
             }
         }
+
         self.check_min_available(&stops);
         floating_moves::add_to_plan(&mut self.plan, self.state, self.state, |address| {
             floating_moves::after_drain(self.state, address, node, &moved)
         });
         floating_moves::warn_of_left_behind(&mut self.plan, self.state, node, &moved);
+    }
+
+    /// Returns the step of a departing instance, or `None` if it cannot leave.
+    fn departure_step(&mut self, departure: &Departure, until: &str) -> Option<PlanStep> {
+        let Departure { instance: id, from, outcome, .. } = departure;
+        let until = match unmet_needs(self.state, id, *from) {
+            Some(needs) => format!("{until} and provides {needs} again"),
+            None => until.to_owned(),
+        };
+
+        let mut why = self.describe(departure, &until)?;
+        if let Some(by) = &departure.preempted_by {
+            why = format!("preempted by {by}; {why}");
+        }
+        if let Some(shortfall) = &departure.shortfall {
+            why = format!("{why}; first waits for {}", shortfall_text(shortfall));
+        }
+
+        let action = match outcome {
+            DrainOutcome::Stops => PlanStep::STOP,
+            _ if outcome.is_down() => PlanStep::DOWN,
+            _ => MOVE,
+        };
+        Some(PlanStep { instance: id.to_string(), action: action.to_owned(), host: self.state.name_of(*from), why })
     }
 
     /// Returns what happens to a departing instance, or `None` if it cannot leave.
@@ -395,36 +416,45 @@ impl Planner<'_> {
         let state = self.state;
         let Some((first, _)) = outcomes.first() else { return };
         let host = host_of(state, first);
-        let is_open =
-            |node: &Node| node.availability == Availability::Active && !node.leaving && node.name.as_str() != host;
-        let is_any_open = state.nodes().values().any(is_open);
+        let has_other_host = has_open_host_besides(state, &host);
         let down: BTreeSet<_> = outcomes.iter().filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id).collect();
-        let stopped = outcomes.iter().filter(|(id, _)| is_up(state, id)).map(|(id, _)| &id.vm);
-        for name in stopped.collect::<BTreeSet<_>>() {
-            let Some(vm) = state.vm(name).filter(|_| !state.runs_everywhere(name)) else { continue };
+        let affected_vms: BTreeSet<_> =
+            outcomes.iter().filter(|(id, _)| is_up(state, id)).map(|(id, _)| &id.vm).collect();
+
+        for name in affected_vms {
+            if state.runs_everywhere(name) {
+                continue;
+            }
+            let Some(vm) = state.vm(name) else { continue };
             let replicas = vm.spec.runners.len();
-            let least = vm.spec.min_available.map_or(replicas.saturating_sub(1), usize::from);
-            let up = || state.instances_of(name).map(|(id, _)| id).filter(|id| is_up(state, id));
-            let staying = up().filter(|id| !down.contains(id)).count();
-            let is_tied = |(id, outcome): &&(InstanceId, DrainOutcome)| {
-                id.vm == *name
-                    && outcome.is_down()
-                    && (matches!(outcome, DrainOutcome::DownPinned | DrainOutcome::DownWithVolumes) || !is_any_open)
-            };
+            let min_available = vm.spec.min_available.map_or(replicas.saturating_sub(1), usize::from);
+
+            let up: Vec<_> = state.instances_of(name).map(|(id, _)| id).filter(|id| is_up(state, id)).collect();
+            let staying = up.iter().filter(|id| !down.contains(*id)).count();
+            let loses_replica = staying < up.len();
+
             // The disruption budget does not wait for replicas that can run only on this host.
-            let awaited = least.min(replicas - outcomes.iter().filter(is_tied).count());
-            if staying < up().count() && staying < awaited {
+            let tied =
+                outcomes.iter().filter(|(id, outcome)| id.vm == *name && is_tied(outcome, has_other_host)).count();
+            let awaited = min_available.min(replicas - tied);
+
+            if loses_replica && staying < awaited {
                 self.plan.warnings.push(format!(
-                    "{name} would fall below minAvailable ({least}) without {host}, so {host} keeps a replica until \
-                     enough others are ready"
+                    "{name} would fall below minAvailable ({min_available}) without {host}, so {host} keeps a replica \
+                     until enough others are ready"
                 ));
-            } else if staying < up().count() && staying < least {
+            } else if loses_replica && staying < min_available {
                 self.plan.warnings.push(format!(
-                    "{name} falls below minAvailable ({least}) without {host}: {staying} of {replicas} replicas stay up"
+                    "{name} falls below minAvailable ({min_available}) without {host}: {staying} of {replicas} \
+                     replicas stay up"
                 ));
-            } else if staying <= least && least > 0 && up().any(|id| !down.contains(id) && is_listed(outcomes, id)) {
+            } else if staying <= min_available
+                && min_available > 0
+                && up.iter().any(|id| !down.contains(id) && is_listed(outcomes, id))
+            {
                 self.plan.warnings.push(format!(
-                    "{name} has no replica to spare above minAvailable ({least}), so the one on {host} may have to wait"
+                    "{name} has no replica to spare above minAvailable ({min_available}), so the one on {host} may \
+                     have to wait"
                 ));
             }
         }
@@ -512,6 +542,20 @@ pub fn reboot_order(state: &State, raft_status: &RaftStatus, requested: &BTreeSe
     let mut hosts = Vec::from_iter(hosts);
     hosts.sort_by_key(|node| (Some(*node) != current, Some(*node) == leader));
     hosts
+}
+
+/// Returns whether a host other than `host` is active and is not being removed.
+fn has_open_host_besides(state: &State, host: &str) -> bool {
+    state
+        .nodes()
+        .values()
+        .any(|node| node.availability == Availability::Active && !node.leaving && node.name.as_str() != host)
+}
+
+/// Returns whether a replica with this outcome is down because it can run only on its current host.
+fn is_tied(outcome: &DrainOutcome, has_other_host: bool) -> bool {
+    outcome.is_down()
+        && (matches!(outcome, DrainOutcome::DownPinned | DrainOutcome::DownWithVolumes) || !has_other_host)
 }
 
 fn is_listed(outcomes: &[(InstanceId, DrainOutcome)], id: &InstanceId) -> bool {

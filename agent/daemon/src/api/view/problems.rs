@@ -18,9 +18,12 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
         problems.push(Problem::new(ProblemCode::NoLeader, Subject::Cluster, "the cluster has no leader", hint));
     }
     problems.extend(nodes.iter().filter(|node| !node.alive).map(|node| lost_host::problem(state, raft_status, node)));
-    problems.extend(
-        redundancy::problem(servers(state, raft_status)).filter(|found| raft_status.has_quorum() || !found.is_error()),
-    );
+    if let Some(problem) = redundancy::problem(servers(state, raft_status))
+        && (raft_status.has_quorum() || !problem.is_error())
+    {
+        problems.push(problem);
+    }
+
     problems.extend(failover::frozen(state));
     problems.extend(super::shutdown::problem(state));
     problems.extend(nodes.iter().flat_map(|node| pending_transitions(state, node)));
@@ -29,10 +32,12 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(diverged(state));
     problems.extend(rotating(state));
     problems.extend(absent(state));
+
     problems.extend(foreign_storage(state));
     problems.extend(super::networks::problems(state));
     problems.extend(secret::problems(state));
     problems.extend(maintenance::halted_reboots(state));
+
     problems.extend(volumes::late_backups(state, server::now()));
     problems.extend(volumes::kept(state));
     problems.extend(volumes::unsaved_files(state));

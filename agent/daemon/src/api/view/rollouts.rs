@@ -1,7 +1,7 @@
 //! Views of rollouts, and the problems of those that need an operator.
 
 use blixard_core::schedule::{Capacity, Clock, RolloutWait, UnfitReason, rollout_wait};
-use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
+use blixard_core::state::{ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_model::command::RunnerPresence;
 use blixard_model::types::{InstanceId, StorePath, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -14,32 +14,36 @@ use super::maintenance::shortfall_text;
 /// Returns the unfinished rollouts, and a problem for each that has failed or cannot continue.
 pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Problem>) {
     let capacity = Capacity::new(state);
+    let mut shown = Vec::new();
     let mut problems = Vec::new();
-    let shown = |(vm, rollout): (&VmName, &Rollout)| {
-        let replicas = state.replicas(vm);
-        let ready = |(id, instance): &(&InstanceId, &Instance)| {
-            usize::from(id.replica) < replicas && matches!(instance.replica_phase(), ReplicaPhase::Ready { .. })
-        };
-        let wait = rollout_wait(state, &capacity, vm, clock).map(|wait| describe(state, vm, &wait));
-        let (waiting_for, hint) = wait.unwrap_or_default();
+    for (vm, rollout) in state.rollouts() {
+        let wait = rollout_wait(state, &capacity, vm, clock);
+        let (waiting_for, hint) = wait.map(|wait| describe(state, vm, &wait)).unwrap_or_default();
         let is_blocked = rollout.reason.is_empty() && hint.is_some();
+
         problems.extend(failure(state, vm, rollout));
-        problems.extend(hint.map(|hint| {
+        if let Some(hint) = hint {
             let operation = if rollout.phase == RolloutPhase::RollingBack { "rollback" } else { "update" };
             let message = format!("the {operation} of {vm} is waiting for {waiting_for}");
-            Problem::new(ProblemCode::UpdateWaiting, Subject::Vm(vm.as_str()), message, hint)
-        }));
-        proto::Rollout {
+            problems.push(Problem::new(ProblemCode::UpdateWaiting, Subject::Vm(vm.as_str()), message, hint));
+        }
+
+        let replicas = state.replicas(vm);
+        let needed = state.instances_of(vm).take(replicas).filter(|(id, _)| !state.is_spare(id));
+        let ready = state.instances_of(vm).filter(|(id, instance)| {
+            usize::from(id.replica) < replicas && matches!(instance.replica_phase(), ReplicaPhase::Ready { .. })
+        });
+        shown.push(proto::Rollout {
             vm: vm.to_string(),
             state: shown_phase(rollout.phase).to_string(),
-            replicas: count(state.instances_of(vm).take(replicas).filter(|(id, _)| !state.is_spare(id)).count()),
-            ready: count(state.instances_of(vm).filter(ready).count()),
+            replicas: count(needed.count()),
+            ready: count(ready.count()),
             since: rollout.started_at.0,
             reason: if is_blocked { format!("waiting for {waiting_for}") } else { rollout.reason.clone() },
             waiting_for,
-        }
-    };
-    (state.rollouts().map(shown).collect(), problems)
+        });
+    }
+    (shown, problems)
 }
 
 fn shown_phase(phase: RolloutPhase) -> ShownPhase {

@@ -10,13 +10,10 @@ use blixard_proto::problem::{ProblemCode, Subject};
 /// Returns a problem for each action that an operator must take for the cluster secret.
 pub fn problems(state: &State) -> Vec<Problem> {
     let Some(secret) = state.cluster().and_then(Cluster::secret) else { return Vec::new() };
-    let names = |of: &dyn Fn(&Node, SecretIds) -> bool| {
-        let of = |node: &&Node| node.secrets.is_some_and(|secrets| of(node, secrets));
-        let names: Vec<_> = state.nodes().values().filter(of).map(|node| node.name.as_str()).collect();
-        (!names.is_empty()).then(|| names.join(", "))
-    };
-    let other = names(&|_, secrets| !secrets.contains(secret)).map(|names| {
-        Problem::new(
+    let mut problems = Vec::new();
+
+    if let Some(names) = host_names(state, |_, secrets| !secrets.contains(secret)) {
+        problems.push(Problem::new(
             ProblemCode::SecretMismatch,
             Subject::Cluster,
             format!(
@@ -26,51 +23,65 @@ pub fn problems(state: &State) -> Vec<Problem> {
                 "write the current secret to that file on {names}; a byte-order mark or blanks also make it differ. \
                  A cluster that began on one host may have generated it there, in /var/lib/blixard/cluster-secret"
             ),
-        )
-    });
-    let behind = names(&|_, secrets| secrets.next == Some(secret)).map(|names| {
-        Problem::new(
+        ));
+    }
+    if let Some(names) = host_names(state, |_, secrets| secrets.next == Some(secret)) {
+        problems.push(Problem::new(
             ProblemCode::SecretRotationIncomplete,
             Subject::Cluster,
             format!("the cluster secret was rotated, but the old secret is still configured on {names}"),
             "move the secret from cluster.next_secret_file to cluster.secret_file on these hosts",
-        )
-    });
-    other.into_iter().chain(behind).chain(preparation(state, secret, names)).collect()
+        ));
+    }
+    problems.extend(preparation(state, secret));
+    problems
+}
+
+/// Lists the hosts that have secrets and for which `is_selected` is true. Returns `None` if there are none.
+fn host_names(state: &State, is_selected: impl Fn(&Node, SecretIds) -> bool) -> Option<String> {
+    let selected = state.nodes().values().filter(|node| node.secrets.is_some_and(|secrets| is_selected(node, secrets)));
+    let names: Vec<_> = selected.map(|node| node.name.as_str()).collect();
+    if names.is_empty() { None } else { Some(names.join(", ")) }
 }
 
 /// Returns the remaining step before the secret can be rotated, if any host has a next secret.
-fn preparation(
-    state: &State,
-    secret: SecretId,
-    names: impl Fn(&dyn Fn(&Node, SecretIds) -> bool) -> Option<String>,
-) -> Option<Problem> {
-    let next_of = |secrets: SecretIds| secrets.next.filter(|_| secrets.current == secret);
-    let next: BTreeSet<_> = state.nodes().values().filter_map(|node| next_of(node.secrets?)).collect();
-    let with = names(&|_, secrets| next_of(secrets).is_some())?;
-    let blocked = |why: String, hint: String| {
-        let message = format!("the cluster secret cannot be rotated yet: {why}");
-        Some(Problem::new(ProblemCode::SecretRotationBlocked, Subject::Cluster, message, hint))
-    };
-    if next.len() > 1 {
-        let hint = "write the same secret to cluster.next_secret_file on each host".to_owned();
-        return blocked(format!("{with} have different next secrets"), hint);
+fn preparation(state: &State, secret: SecretId) -> Option<Problem> {
+    let prepared = host_names(state, |_, secrets| secrets.current == secret && secrets.next.is_some())?;
+
+    let all_secrets = state.nodes().values().filter_map(|node| node.secrets);
+    let next_secrets: BTreeSet<_> =
+        all_secrets.filter(|secrets| secrets.current == secret).filter_map(|secrets| secrets.next).collect();
+    if next_secrets.len() > 1 {
+        let hint = "write the same secret to cluster.next_secret_file on each host";
+        return Some(rotation_blocked(&format!("{prepared} have different next secrets"), hint));
     }
-    let lacks = |secrets: SecretIds| secrets.current == secret && secrets.next.is_none();
-    let set = |names: &str| format!("set cluster.next_secret_file (services.blixard.nextClusterSecretFile) on {names}");
-    if let Some(lacking) = names(&|node, secrets| node.raft.is_some() && lacks(secrets)) {
-        return blocked(format!("the next secret is set on {with}, but not on {lacking}"), set(&lacking));
+
+    let without_next = SecretIds { current: secret, next: None };
+    if let Some(servers) = host_names(state, |node, secrets| node.raft.is_some() && secrets == without_next) {
+        let why = format!("the next secret is set on {prepared}, but not on {servers}");
+        return Some(rotation_blocked(&why, &set_next_secret_hint(&servers)));
     }
+
+    // A worker without the next secret does not block the rotation, so it only adds a warning.
     let ready = "the cluster secret can be rotated: every server has the next secret";
     let rotate = "run `blixard cluster rotate-secret`";
-    let (message, hint) = match names(&|_, secrets| lacks(secrets)) {
-        Some(lacking) => (
-            format!("{ready}; without it, {lacking} will be unable to sign certificates"),
-            format!("{}, then {rotate}", set(&lacking)),
+    let (message, hint) = match host_names(state, |_, secrets| secrets == without_next) {
+        Some(workers) => (
+            format!("{ready}; without it, {workers} will be unable to sign certificates"),
+            format!("{}, then {rotate}", set_next_secret_hint(&workers)),
         ),
         None => (ready.to_owned(), rotate.to_owned()),
     };
     Some(Problem::new(ProblemCode::SecretRotationReady, Subject::Cluster, message, hint))
+}
+
+fn rotation_blocked(why: &str, hint: &str) -> Problem {
+    let message = format!("the cluster secret cannot be rotated yet: {why}");
+    Problem::new(ProblemCode::SecretRotationBlocked, Subject::Cluster, message, hint)
+}
+
+fn set_next_secret_hint(hosts: &str) -> String {
+    format!("set cluster.next_secret_file (services.blixard.nextClusterSecretFile) on {hosts}")
 }
 
 #[cfg(test)]

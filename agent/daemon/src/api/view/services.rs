@@ -15,17 +15,21 @@ pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
     for (vm, service) in state.services() {
         let backends = state.backends(vm, service);
         let network = service.network.as_deref().and_then(|name| state.private_networks().get_key_value(name));
-        let domain = network.filter(|_| service.internal).map(|(name, _)| name.domain());
+        let dns_name = match network {
+            Some((name, _)) if service.internal => format!("{vm}.{}", name.domain()),
+            _ => String::new(),
+        };
         services.push(proto::Service {
             vm: vm.to_string(),
             address: backends.address.map(|ip| ip.to_string()).unwrap_or_default(),
-            dns_name: domain.map(|domain| format!("{vm}.{domain}")).unwrap_or_default(),
+            dns_name,
             ports: service.publish.iter().map(|port| published(state, *port)).collect(),
             ready: backends.ready().map(|replica| format!("{vm}-{}", replica.number)).collect(),
             replicas: count(backends.declared),
             keeps_client_address: service.keep_client_address,
             outbound_address: service.outbound_address.map(|ip| ip.to_string()).unwrap_or_default(),
         });
+
         problems.extend(problem(state, vm, &backends));
         problems.extend(service.floating_addresses().into_iter().filter_map(|ip| floating::problem(state, vm, ip)));
     }

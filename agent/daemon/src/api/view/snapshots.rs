@@ -12,6 +12,7 @@ pub fn explain_waits(reply: &mut proto::StatusReply) {
     if snapshots.is_empty() {
         return;
     }
+
     let mut problems = std::mem::take(&mut reply.problem_details);
     for instance in &mut reply.instances {
         let is_changing = matches!(instance.state(), Some(InstanceState::Starting | InstanceState::Stopping));
@@ -20,13 +21,18 @@ pub fn explain_waits(reply: &mut proto::StatusReply) {
         {
             continue;
         }
+
         "a snapshot is copying its volumes".clone_into(&mut instance.reason);
         let subject = Some(Subject::Instance(&instance.name).into());
-        for problem in problems.iter_mut().filter(|one| one.is(ProblemCode::InstanceDown) && one.subject == subject) {
-            problem.message = format!("{} is {}: {}", instance.name, instance.state, instance.reason);
-            "wait: `blixard volume jobs` shows the progress".clone_into(&mut problem.hint);
+        for problem in &mut problems {
+            if problem.is(ProblemCode::InstanceDown) && problem.subject == subject {
+                problem.message = format!("{} is {}: {}", instance.name, instance.state, instance.reason);
+                "wait: `blixard volume jobs` shows the progress".clone_into(&mut problem.hint);
+            }
         }
     }
+
+    // The lines in `problems` repeat the messages and hints, so rebuild them.
     reply.problems.clear();
     reply.add_problems(problems);
 }

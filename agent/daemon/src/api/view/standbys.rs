@@ -54,7 +54,9 @@ impl<'a> Copies<'a> {
         shown.installing_copy = self.instance.incoming_copy().is_some();
         shown.standby = self.instance.standby().map(|standby| self.standby(standby));
         shown.previous_standby = self.state.previous_standby(self.id).map(|previous| self.standby(previous));
-        if let Some(reason) = self.wait().filter(|_| shown.reason.is_empty() || self.instance.placement.is_none()) {
+        if let Some(reason) = self.wait()
+            && (shown.reason.is_empty() || self.instance.placement.is_none())
+        {
             shown.reason = reason;
         }
     }
@@ -62,7 +64,7 @@ impl<'a> Copies<'a> {
     fn standby(&self, standby: &Standby) -> proto::Standby {
         let is_in_sync = standby.copy.is_current() && standby.handover != Some(Handover::OlderCopy);
         let relay = self.relay(self.primary);
-        let progress = self.progress().filter(|_| !is_in_sync);
+        let progress = if is_in_sync { None } else { self.progress() };
         let state = match progress {
             _ if is_in_sync => SyncState::InSync,
             None if standby.copy != CopyState::Precopied => SyncState::OutOfSync,
@@ -87,7 +89,10 @@ impl<'a> Copies<'a> {
 
     /// Returns the report of a reachable node's relay.
     fn relay(&self, node: NodeId) -> Option<&'a RelayStatus> {
-        let member = self.state.nodes().get(&node).filter(|_| self.state.is_alive(node))?;
+        let member = self.state.nodes().get(&node)?;
+        if !self.state.is_alive(node) {
+            return None;
+        }
         self.relays.get(&member.name)?.get(self.id)
     }
 
@@ -97,13 +102,18 @@ impl<'a> Copies<'a> {
 
     /// Returns the last error of the primary's relay or else the standby's, unless the copy is making progress.
     fn error(&self) -> Option<ErrorText> {
-        let nodes = [self.primary].into_iter().chain(self.instance.standby().map(|standby| standby.node));
-        nodes.filter(|_| self.progress().is_none()).find_map(|node| {
-            let error = &self.relay(node).filter(|relay| !relay.error.is_empty())?.error;
-            let host = self.state.name_of(node);
-            let ErrorText { message, hint } = ErrorText::parse(error);
-            Some(ErrorText { message: format!("{host} reports: {message}"), hint })
-        })
+        if self.progress().is_some() {
+            return None;
+        }
+        self.relay_error(self.primary).or_else(|| self.relay_error(self.instance.standby()?.node))
+    }
+
+    /// Returns the last error that the relay of `node` has reported.
+    fn relay_error(&self, node: NodeId) -> Option<ErrorText> {
+        let relay = self.relay(node).filter(|relay| !relay.error.is_empty())?;
+        let host = self.state.name_of(node);
+        let ErrorText { message, hint } = ErrorText::parse(&relay.error);
+        Some(ErrorText { message: format!("{host} reports: {message}"), hint })
     }
 
     /// Returns what keeps a running instance from stopping for its move, once the copy is ready.

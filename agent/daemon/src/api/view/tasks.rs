@@ -11,23 +11,28 @@ use super::{is_about_to_be_placed, pending_reason};
 
 /// Returns the tasks that match `request`, ordered by id.
 pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTasksReply {
-    let capacity = Capacity::new(state);
-    // No string is both a valid id and a valid name.
-    let wanted = request.task.parse::<TaskId>().ok();
-    let name = request.task.parse::<TaskName>().ok();
-    let is_wanted = |(id, task): &(&TaskId, &Task)| {
-        !task.is_removed()
-            && (request.task.is_empty() || wanted == Some(**id) || (name.is_some() && task.spec.terms.name == name))
-    };
-    let most = match request.newest {
+    // No string is both a valid id and a valid name, so at most one of these is set.
+    let wanted_id = request.task.parse::<TaskId>().ok();
+    let wanted_name = request.task.parse::<TaskName>().ok();
+    let limit = match request.newest {
         _ if !request.task.is_empty() => 1,
         0 => usize::MAX,
         newest => newest as usize,
     };
-    let newest = state.tasks().iter().rev().filter(is_wanted).take(most);
+
+    let newest_first = state.tasks().iter().rev().filter(|(id, task)| {
+        let has_wanted_name = wanted_name.is_some() && task.spec.terms.name == wanted_name;
+        !task.is_removed() && (request.task.is_empty() || wanted_id == Some(**id) || has_wanted_name)
+    });
+
+    let capacity = Capacity::new(state);
     let mut reasons = Reasons::new();
-    let mut tasks: Vec<_> = newest.map(|(id, inner)| task(state, &capacity, &mut reasons, *id, inner)).collect();
+    let mut tasks = Vec::new();
+    for (id, inner) in newest_first.take(limit) {
+        tasks.push(task(state, &capacity, &mut reasons, *id, inner));
+    }
     tasks.reverse();
+
     let occasions = state.last_scheduled().map(|(name, last)| (name.to_string(), last.at.0)).collect();
     let calendars =
         state.last_scheduled().filter_map(|(name, last)| Some((name.to_string(), last.calendar?.to_string())));

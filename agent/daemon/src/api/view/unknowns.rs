@@ -62,19 +62,30 @@ impl Unknowns {
 
 /// Returns what the forecast of a manifest assumes. `unchecked` are the needs that are new to the cluster.
 pub fn of_manifest(before: &State, after: &State, unchecked: &BTreeSet<Need>) -> Vec<String> {
-    let has_new_runner = |id: &&InstanceId| {
-        let known = before.instances().get(*id).and_then(|instance| instance.placement.as_ref());
-        let runner = after.running_placement(id).map(|placement| &placement.unit.runner);
-        runner.is_some_and(|runner| known.is_none_or(|placement| placement.unit.runner != *runner))
-    };
-    let is_changed = before.runners_digest() != after.runners_digest();
-    let instances = after.instances().keys().filter(|_| is_changed).filter(has_new_runner);
-    let vms: BTreeSet<_> = instances.map(|id| id.vm.to_string()).collect();
-    let needs: BTreeSet<_> = unchecked.iter().map(ToString::to_string).collect();
-    let assumed = |what: &str, names: &BTreeSet<String>| {
-        (!names.is_empty()).then(|| format!("whether the hosts {what} {}; assuming that all do", list(names)))
-    };
-    assumed("have", &needs).into_iter().chain(assumed("have or can fetch the runners of", &vms)).collect()
+    let mut assumptions = Vec::new();
+    if !unchecked.is_empty() {
+        let needs: BTreeSet<_> = unchecked.iter().map(ToString::to_string).collect();
+        assumptions.push(format!("whether the hosts have {}; assuming that all do", list(&needs)));
+    }
+
+    if before.runners_digest() != after.runners_digest() {
+        let updated = after.instances().keys().filter(|id| has_new_runner(before, after, id));
+        let vms: BTreeSet<_> = updated.map(|id| id.vm.to_string()).collect();
+        if !vms.is_empty() {
+            assumptions.push(format!(
+                "whether the hosts have or can fetch the runners of {}; assuming that all do",
+                list(&vms)
+            ));
+        }
+    }
+    assumptions
+}
+
+/// Returns whether an instance runs `after` from a runner that it was not placed with `before`.
+fn has_new_runner(before: &State, after: &State, id: &InstanceId) -> bool {
+    let Some(new) = after.running_placement(id) else { return false };
+    let old = before.instances().get(id).and_then(|instance| instance.placement.as_ref());
+    old.is_none_or(|old| old.unit.runner != new.unit.runner)
 }
 
 /// Returns what a forecast assumes about the guests from disk images whose new runners this host lacks.

@@ -15,6 +15,7 @@ use super::context::Context;
 use crate::config::Backups;
 use crate::volume_jobs::ObservedJob;
 
+/// Returns the problems of each instance's backups in each target, and of the restic repository.
 pub fn problems(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> Vec<Problem> {
     let mut by_instance = BTreeMap::<&str, Vec<&VolumeJob>>::new();
     for job in jobs.iter().map(|job| &job.record.job) {
@@ -22,23 +23,35 @@ pub fn problems(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> V
             by_instance.entry(&spec.instance).or_default().push(job);
         }
     }
-    let jobs_of = |instance: &str| by_instance.get(instance).map_or(&[][..], Vec::as_slice);
+
     let mut problems = Vec::new();
     for instance in context.instances.iter().map(ToString::to_string) {
-        let history = context.volumes.read_note(&instance).unwrap_or_default().backups;
-        problems.extend(damaged(&context.host, &instance, &history, targets));
-        for kind in history.expected_since.keys() {
-            let is_in_target = |job: &&VolumeJob| job.spec.as_ref().is_some_and(|spec| spec.target == kind.as_str());
-            let jobs = jobs_of(&instance).iter().copied().filter(is_in_target).collect();
-            let target = Target { host: &context.host, instance: &instance, kind: *kind, history: &history, jobs };
-            problems.extend(target.failed_backup());
-            problems.extend(target.vanished().or_else(|| target.failed_verification()));
-            problems.extend(target.failed_retention());
-            problems.extend(target.failed_boot_test().or_else(|| target.untested()));
-        }
+        let own_jobs = by_instance.get(instance.as_str()).map(Vec::as_slice).unwrap_or_default();
+        problems.extend(of_instance(context, &instance, own_jobs, targets));
     }
+
     if targets.restic.is_some() {
-        problems.extend(failed_prune(context, jobs_of("")));
+        // A prune concerns the whole repository, so its job names no instance.
+        let repository_jobs = by_instance.get("").map(Vec::as_slice).unwrap_or_default();
+        problems.extend(failed_prune(context, repository_jobs));
+    }
+    problems
+}
+
+/// Returns the problems of one instance's backups, given its jobs.
+fn of_instance(context: &Context, instance: &str, jobs: &[&VolumeJob], targets: &Backups) -> Vec<Problem> {
+    let history = context.volumes.read_note(instance).unwrap_or_default().backups;
+    let mut problems = damaged(&context.host, instance, &history, targets);
+
+    for kind in history.expected_since.keys().copied() {
+        let mut jobs = jobs.to_vec();
+        jobs.retain(|job| job.spec.as_ref().is_some_and(|spec| spec.target == kind.as_str()));
+        let target = Target { host: &context.host, instance, kind, history: &history, jobs };
+
+        problems.extend(target.failed_backup());
+        problems.extend(target.vanished().or_else(|| target.failed_verification()));
+        problems.extend(target.failed_retention());
+        problems.extend(target.failed_boot_test().or_else(|| target.untested()));
     }
     problems
 }
@@ -116,6 +129,7 @@ impl Target<'_> {
 
     fn failed_backup(&self) -> Option<Problem> {
         let Self { host, instance, kind, .. } = self;
+
         // The volumes may have been on another host since a job here, so their note decides whether that is the last.
         let last_success = self.history.expected_since.get(kind).copied().unwrap_or_default();
         let is_current = |job: &&VolumeJob| {
@@ -124,14 +138,14 @@ impl Target<'_> {
                 && (job.started_at >= last_success.0 || !job.is_finished())
         };
         let jobs: Vec<_> = self.jobs.iter().copied().filter(is_current).collect();
-        if jobs.is_empty() {
-            // The hint covers the other backups that the same reboot has interrupted.
-            return self.history.unfinished.contains(kind).then(|| {
-                let message = format!("the last backup of {instance} failed, or was interrupted by a reboot or a move");
-                let hint = format!("run `blixard volume backup --target {target} --on {host}`", target = kind.as_str());
-                self.problem(ProblemCode::BackupFailed, message, hint)
-            });
+
+        if jobs.is_empty() && self.history.unfinished.contains(kind) {
+            let message = format!("the last backup of {instance} failed, or was interrupted by a reboot or a move");
+            // The hint names the host, so that it covers the other backups that the same reboot has interrupted.
+            let hint = format!("run `blixard volume backup --target {target} --on {host}`", target = kind.as_str());
+            return Some(self.problem(ProblemCode::BackupFailed, message, hint));
         }
+
         let job = last_outcome(&jobs, &[VolumeOperation::Backup])?;
         let message = format!("the last backup of {instance} failed: {}", job.message);
         let hint = hint_of(job, format!("run {} to try again", self.backup_command()));

@@ -29,30 +29,41 @@ pub struct StartedInstance {
     pub disk_mib: u64,
 }
 
+impl StartedInstance {
+    /// Returns the instance if it is placed on `node`, and has started there at least once.
+    fn of(state: &State, node: NodeId, id: &InstanceId) -> Option<Self> {
+        let placement = state.placement(id).filter(|placement| placement.node == node)?;
+
+        // Images are created and grown during the first start, so they differ from their declaration until then. A
+        // restart counts too, because a guest may never boot without its data. A refused start reports its own cause.
+        let has_restarted = placement.phase == InstancePhase::Starting && placement.restarts > 0;
+        if !placement.health().has_started() && !has_restarted {
+            return None;
+        }
+        Some(Self { id: id.clone(), runner: Runner::of(&placement.unit.runner), disk_mib: placement.request.disk_mib })
+    }
+}
+
 impl Context {
     pub fn gather(state: &State, node: NodeId, volumes: &VolumeDir) -> Self {
         let current =
             state.directories_on(node).iter().filter(|directory| !directory.abandoned && directory.fate == Fate::Kept);
         let instances: Vec<InstanceId> = current.filter_map(|directory| directory.name.parse().ok()).collect();
-        let started = instances.iter().filter_map(|id| {
-            let placement = state.instances().get(id)?.placement.as_ref().filter(|placement| placement.node == node)?;
-            // Images are created and grown during the first start. A guest may never boot without its data. A refused
-            // start reports its own cause.
-            let has_restarted = placement.phase == InstancePhase::Starting && placement.restarts > 0;
-            let has_started = placement.health().has_started() || has_restarted;
-            let runner = Runner::of(&placement.unit.runner);
-            has_started.then(|| StartedInstance { id: id.clone(), runner, disk_mib: placement.request.disk_mib })
-        });
-        let started = started.collect();
-        let is_updated =
-            |id: &&InstanceId| state.running_placement(id).is_some_and(|placed| !placed.replaced_runners.is_empty());
-        let updated = state.placed_on(node).filter(is_updated).cloned().collect();
-        let runner_of = |id: &InstanceId| {
-            let placement = state.instances().get(id)?.placement.as_ref()?;
-            let has_ended = matches!(placement.phase, InstancePhase::Ended(_) | InstancePhase::Stopped);
-            (!has_ended).then(|| (id.clone(), placement.unit.runner.clone()))
-        };
-        let running = state.placed_on(node).filter_map(runner_of).collect();
+        let started = instances.iter().filter_map(|id| StartedInstance::of(state, node, id)).collect();
+
+        let mut updated = Vec::new();
+        let mut running = BTreeMap::new();
+        for id in state.placed_on(node) {
+            if state.running_placement(id).is_some_and(|placement| !placement.replaced_runners.is_empty()) {
+                updated.push(id.clone());
+            }
+            if let Some(placement) = state.placement(id)
+                && !matches!(placement.phase, InstancePhase::Ended(_) | InstancePhase::Stopped)
+            {
+                running.insert(id.clone(), placement.unit.runner.clone());
+            }
+        }
+
         Self { host: state.name_of(node), volumes: volumes.clone(), instances, started, updated, running }
     }
 }

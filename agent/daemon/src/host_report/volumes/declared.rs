@@ -92,59 +92,80 @@ impl Images<'_> {
     /// Compares the images of a runner without a list. Its `diskMiB` may be a mere reservation, so a mismatch is an error
     /// only if the script confirms it.
     fn compare_with_script(&self, script: &Script, disk_mib: u64) -> Vec<Problem> {
-        let Self { name, host, .. } = self;
-        let (mut used, mut unused): (Vec<_>, Vec<_>) = self.files.iter().partition(|(image, _)| script.mentions(image));
+        let (mut used, mut unused): (Vec<&String>, Vec<&String>) =
+            self.files.keys().partition(|image| script.mentions(image));
         if used.is_empty() {
-            // The script finds its images in some other way.
+            // The script finds its images in some other way, so any of them may be in use.
             used.append(&mut unused);
         }
         let mut problems: Vec<_> =
-            unused.iter().map(|(image, _)| self.unused(image, |other| script.mentions(other))).collect();
-        let bytes = used.iter().map(|(_, file)| file.len()).fold(0, u64::saturating_add);
+            unused.iter().map(|image| self.unused(image, |other| script.mentions(other))).collect();
+
+        let bytes = used.iter().map(|image| self.files[*image].len()).fold(0, u64::saturating_add);
         let total_mib = bytes.div_ceil(MIB);
-        // Each image's size may have been rounded either way.
-        let matches = disk_mib > 0 && bytes.abs_diff(disk_mib.saturating_mul(MIB)) < used.len() as u64 * MIB;
-        let mut is_explained = false;
-        let mut has_outgrown = false;
-        for volume in script.created() {
-            let Some(file) = self.files.get(&volume.image) else { continue };
-            let Some(wanted_mib) = volume.size_mib else { continue };
-            let mib = file.len().div_ceil(MIB);
-            let image = word(&volume.image);
-            has_outgrown |= mib > wanted_mib;
-            if mib < wanted_mib && total_mib < disk_mib {
-                is_explained = true;
-                let message = format!(
-                    "the volume {image} of {name} on {host} has {mib} MiB, but its runner declares {wanted_mib} MiB"
-                );
-                problems.push(self.problem(
-                    ProblemCode::VolumeTooSmall,
-                    message,
-                    self.grow_hint(&volume.image, wanted_mib),
-                ));
+        let created = script.created();
+
+        // An image that is smaller than the script declares explains the difference, so the total is not reported.
+        if total_mib < disk_mib {
+            let too_small: Vec<_> = created.iter().filter_map(|volume| self.too_small(volume)).collect();
+            if !too_small.is_empty() {
+                problems.extend(too_small);
+                return problems;
             }
         }
-        if matches || is_explained || used.is_empty() {
-            return problems;
+
+        // Each image's size may have been rounded either way.
+        let matches = disk_mib > 0 && bytes.abs_diff(disk_mib.saturating_mul(MIB)) < used.len() as u64 * MIB;
+        if !matches && !used.is_empty() {
+            problems.push(self.total_mismatch(&used, &created, total_mib, disk_mib));
         }
-        let images = used.iter().map(|(image, _)| word(image)).collect::<Vec<_>>().join(", ");
+        problems
+    }
+
+    fn size_mib(&self, image: &str) -> Option<u64> {
+        self.files.get(image).map(|file| file.len().div_ceil(MIB))
+    }
+
+    /// Returns the problem of an image that is smaller than the runner's script would create it.
+    fn too_small(&self, volume: &DeclaredVolume) -> Option<Problem> {
+        let Self { name, host, .. } = self;
+        let mib = self.size_mib(&volume.image)?;
+        let wanted_mib = volume.size_mib?;
+        if mib >= wanted_mib {
+            return None;
+        }
+
+        let image = word(&volume.image);
+        let message =
+            format!("the volume {image} of {name} on {host} has {mib} MiB, but its runner declares {wanted_mib} MiB");
+        Some(self.problem(ProblemCode::VolumeTooSmall, message, self.grow_hint(&volume.image, wanted_mib)))
+    }
+
+    /// Returns whether an image is larger than the runner's script would create it.
+    fn has_outgrown(&self, volume: &DeclaredVolume) -> bool {
+        self.size_mib(&volume.image).zip(volume.size_mib).is_some_and(|(mib, wanted_mib)| mib > wanted_mib)
+    }
+
+    /// Returns the problem that the `used` images together differ from `diskMiB`. `created` lists those of the script.
+    fn total_mismatch(&self, used: &[&String], created: &[DeclaredVolume], total_mib: u64, disk_mib: u64) -> Problem {
+        let Self { name, host, .. } = self;
+        let images = used.iter().map(|image| word(image.as_str())).collect::<Vec<_>>().join(", ");
         let message =
             format!("the volumes of {name} on {host} ({images}) have {total_mib} MiB, but diskMiB is {disk_mib}");
+
         let fix = format!("set diskMiB to {total_mib}");
-        let (code, hint) = if disk_mib == 0 {
-            (
-                ProblemCode::VolumeSizeMismatch,
-                format!("to keep the VM with its data, {fix}; otherwise delete the files"),
-            )
-        } else if total_mib < disk_mib {
+        if disk_mib == 0 {
+            let hint = format!("to keep the VM with its data, {fix}; otherwise delete the files");
+            return self.problem(ProblemCode::VolumeSizeMismatch, message, hint);
+        }
+        if total_mib < disk_mib {
             let hint = format!("the images of a prebuilt runner are not resized: {fix}, or grow them with `truncate`");
-            (ProblemCode::VolumeSizeMismatch, hint)
-        } else {
-            let code = if has_outgrown { ProblemCode::VolumeUnreserved } else { ProblemCode::VolumeSizeMismatch };
-            (code, format!("images are never shrunk: {fix}"))
-        };
-        problems.push(self.problem(code, message, hint));
-        problems
+            return self.problem(ProblemCode::VolumeSizeMismatch, message, hint);
+        }
+
+        let has_outgrown = created.iter().any(|volume| self.has_outgrown(volume));
+        let code = if has_outgrown { ProblemCode::VolumeUnreserved } else { ProblemCode::VolumeSizeMismatch };
+        self.problem(code, message, format!("images are never shrunk: {fix}"))
     }
 
     fn unused(&self, image: &str, is_used: impl Fn(&str) -> bool) -> Problem {

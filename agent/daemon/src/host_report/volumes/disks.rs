@@ -82,10 +82,13 @@ impl DiskFaults {
 }
 
 fn next_step(state: &State, id: &InstanceId, host: &str) -> String {
-    if let Some(standby) = state.failover_standby(id).filter(|_| state.has_current_copy(id)) {
+    if let Some(standby) = state.failover_standby(id)
+        && state.has_current_copy(id)
+    {
         let standby = state.name_of(standby.node);
         return format!("continue from the intact copy with `blixard vm move {id} --to {standby} --no-live`");
     }
+
     let restore = format!(
         "restore a backup with `blixard volume restore {id} --restart`, on a new disk, or with `--on HOST` after you have \
          powered {host} off and run `blixard node confirm-dead {host}`"

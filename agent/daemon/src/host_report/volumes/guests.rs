@@ -71,6 +71,7 @@ async fn observe(
     while !runner.is_runnable() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     // Without a response of the guest, its static addresses are the best knowledge.
     let declared: Vec<_> = runner.static_addresses().iter().map(ToString::to_string).collect();
     let mut report = proto::GuestReport {
@@ -79,7 +80,10 @@ async fn observe(
         addresses: declared.clone(),
         ..<_>::default()
     };
-    sender.send_replace(report.has_display.then(|| report.clone()));
+    if report.has_display {
+        sender.send_replace(Some(report.clone()));
+    }
+
     if !runner.has_guest_agent() {
         return;
     }
@@ -90,6 +94,7 @@ async fn observe(
         let path = directory.clone();
         let freeze = tokio::task::spawn_blocking(move || unconfirmed_freeze(&path)).await.unwrap_or_default();
         thaw::record_poll(&run_dir, &id, polled.as_ref().err(), freeze);
+
         if let Ok(interfaces) = polled {
             failed_polls = 0;
             report.addresses = shown_addresses(&interfaces, |mac| script.contains(mac));
@@ -99,6 +104,7 @@ async fn observe(
         if failed_polls >= MAX_FAILED_POLLS {
             report.addresses.clone_from(&declared);
         }
+
         sender.send_replace(Some(report.clone()));
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -40,6 +40,7 @@ pub fn excerpt(response: &str, secrets: &[String]) -> String {
     let parts = runs.filter(|run| run.len() >= MIN_RUN_BYTES).chain(secrets.iter().map(String::as_str));
     let pieces =
         parts.filter(|part| !part.is_empty()).flat_map(|part| part.as_bytes().windows(part.len().min(PIECE_BYTES)));
+
     // Search before cutting, because the cut may fall within a secret.
     let mut is_secret = vec![false; response.len()];
     for piece in pieces {
@@ -48,6 +49,7 @@ pub fn excerpt(response: &str, secrets: &[String]) -> String {
             is_secret[at..at + piece.len()].fill(true);
         }
     }
+
     let mut shown = String::new();
     for (at, letter) in response.char_indices() {
         if at >= MAX_BYTES {
@@ -60,6 +62,7 @@ pub fn excerpt(response: &str, secrets: &[String]) -> String {
             shown.push_str("***");
         }
     }
+
     escape(&shown.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 

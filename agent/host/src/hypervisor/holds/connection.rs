@@ -41,10 +41,11 @@ enum Channel {
 impl Connection {
     /// Waits for any other launcher's connection to end, and connects. Requires root.
     pub fn open(run_dir: &RunDir, id: &InstanceId) -> io::Result<Self> {
-        let installed = run_dir.vm(id).read().map_err(io::Error::other)?;
-        let Some(installed) = installed.filter(|_| !processes_of(id).is_empty()) else {
-            return Err(io::Error::other("the VM is not running"));
+        let installed = match run_dir.vm(id).read().map_err(io::Error::other)? {
+            Some(installed) if !processes_of(id).is_empty() => installed,
+            _ => return Err(io::Error::other("the VM is not running")),
         };
+
         let lock = lock_within(&run_dir.vm_control_lock(id), LOCK_TIMEOUT)?;
         let user = AccountIds::lookup(&installed.account, Some(KVM_GROUP)).map_err(io::Error::other)?;
         let channel = user.run_as(|| Channel::open(&installed)).map_err(io::Error::other)??;

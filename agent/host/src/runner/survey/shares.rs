@@ -46,10 +46,15 @@ pub fn writable_shares(runner: &Runner, arguments: &[(String, String)], systems:
 
 /// Returns the source and the tag of a writable `-fsdev`.
 fn qemu_9p<'a>(fsdev: &'a str, arguments: &'a [(String, String)]) -> Option<(&'a str, &'a str)> {
+    if field(fsdev, "readonly=") == Some("true") {
+        return None;
+    }
+
+    let source = field(fsdev, "path=")?;
     let id = field(fsdev, "id=");
     let device = arguments.iter().find(|(option, value)| option == "-device" && field(value, "fsdev=") == id);
     let tag = device.and_then(|(_, value)| field(value, "mount_tag=")).or(id).unwrap_or_default();
-    field(fsdev, "path=").filter(|_| field(fsdev, "readonly=") != Some("true")).map(|source| (source, tag))
+    Some((source, tag))
 }
 
 /// Follows `virtiofsd-run` to supervisord's configuration, and that to the script that starts the share's daemon.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use blixard_host::net::exchange::{Attempt, Forgery};
+use blixard_host::net::exchange::{Forgery, SpoofingAttempt};
 use blixard_host::net::guests::{Port, Segment};
 use blixard_model::network::Directory;
 use blixard_model::types::BootTime;
@@ -31,7 +31,13 @@ pub struct Record {
 }
 
 /// Adds the `records` to the `known` attempts, and removes those that are over or allowed by now.
-pub fn update(known: &mut Vec<Attempt>, records: &[Record], directory: &Directory, ports: &[Port], now: BootTime) {
+pub fn update(
+    known: &mut Vec<SpoofingAttempt>,
+    records: &[Record],
+    directory: &Directory,
+    ports: &[Port],
+    now: BootTime,
+) {
     let before = std::mem::take(known);
     for port in ports {
         let policy = Policy::of(directory, port);
@@ -45,7 +51,7 @@ pub fn update(known: &mut Vec<Attempt>, records: &[Record], directory: &Director
             let is_forged =
                 if is_of_host { directory.protected_addresses().any(|own| own == ip) } else { policy != Policy::Allow };
             if is_forged && seen_at.until(now) < MEMORY {
-                known.push(Attempt {
+                known.push(SpoofingAttempt {
                     instance: port.unit.instance.clone(),
                     forgery,
                     ip,

@@ -37,9 +37,11 @@ pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset 
     if filtered.is_empty() && !firewalls.is_used {
         return table;
     }
+
     let link_local = facts.link_local_addresses.iter().copied().map(Interval::from);
     let hosts = link_local.chain(firewalls.hosts.intervals()).collect();
     shared_chains::add(&mut table, directory, &hosts);
+
     let vms: BTreeMap<_, _> = filtered.iter().map(|(port, policy)| (&port.unit.instance.vm, *policy)).collect();
     for (vm, policy) in vms {
         rules::add_counters(&mut table, vm, policy);
@@ -48,9 +50,11 @@ pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset 
             add_vm_chains(&mut table, vm, policy, direction, &hosts);
         }
     }
+
     for (port, policy) in filtered {
         for (direction, hook) in [(Inbound, "egress"), (Outbound, "ingress")] {
-            // It follows anti-spoofing. A recreated tap has no rules, and its new index changes the ruleset.
+            // The priority puts this chain after anti-spoofing. A recreated tap has no rules, so the chain is named
+            // after its index: a new index changes the ruleset, which is then installed again.
             let hook = format!("filter hook {hook} device \"{}\" priority 10", port.tap);
             let rules = of_tap(directory, port, policy, direction);
             table.base_chain(format!("tap{}.{direction}", port.index), &hook, rules);
@@ -71,6 +75,7 @@ fn add_vm_chains(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: D
         ("meta l4proto != udp accept", format!("jump {own}.open\ngoto {own}.new"))
     };
     let version = Hash::of(format!("{} {last}", policy.version()).as_bytes()).short();
+
     let mut known = Vec::new();
     let mut open = vec!["jump continuations".to_owned()];
     let mut new = Vec::new();
@@ -78,10 +83,13 @@ fn add_vm_chains(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: D
         let flow = format!("{ip} saddr . udp sport . {ip} daddr . udp dport");
         let reversed = format!("{ip} daddr . udp dport . {ip} saddr . udp sport");
         let key = format!("{address} . inet_service . {address} . inet_service");
+
         let requests = format!("{own}.{ip}.{version}");
-        let [responses, opposite] = [direction, direction.opposite()].map(|one| format!("vm-{vm}.{one}.{ip}"));
+        let responses = format!("vm-{vm}.{direction}.{ip}");
+        let opposite = format!("vm-{vm}.{}.{ip}", direction.opposite());
         table.dynamic_set(&requests, &key, "10s", MAX_FLOWS);
         table.dynamic_set(&responses, &key, "130s", MAX_FLOWS);
+
         known.push(format!("{flow} @{requests} accept"));
         open.push(format!("{flow} @{responses} accept"));
         new.push(format!("update @{opposite} {{ {reversed} }} add @{requests} {{ {flow} }}"));
@@ -89,6 +97,7 @@ fn add_vm_chains(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: D
             new.push(format!("{reversed} != @{opposite} counter name \"{OVERFLOW_PREFIX}{vm}\""));
         }
     }
+
     table.chain(format!("{own}.open"), open.join("\n"));
     table.chain(format!("{own}.new"), new.join("\n") + "\naccept");
     table.chain(own, [first, &known.join("\n"), &last].join("\n"));
@@ -99,6 +108,7 @@ fn add_filter(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: Dire
     let fields = peer_fields(direction);
     let open = format!("jump vm-{vm}.{direction}.open");
     let new = format!("goto vm-{vm}.{direction}.new");
+
     let mut lines = Vec::new();
     if policy.rules.contains_key(&direction.opposite()) {
         let peers = policy
@@ -112,8 +122,10 @@ fn add_filter(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: Dire
     } else {
         lines.push(open);
     }
+
     let by_port = rules::add_peer_chains(table, vm, policy, direction, &fields, &new);
     table.chain(rules::chain_name(vm, direction), by_port);
+
     if direction == Inbound {
         // A packet that this host only forwards has no socket.
         lines.extend(fields.iter().filter_map(|field| Some(format!("meta skuid 0 {} {new}", field.is_in(hosts)?))));
@@ -124,6 +136,7 @@ fn add_filter(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: Dire
             lines.push(format!("ip daddr {guest} {from_host} jump vm-{vm}.translated"));
         }
     }
+
     lines.push(format!("goto {}", rules::chain_name(vm, direction)));
     lines.join("\n")
 }
@@ -132,26 +145,31 @@ fn of_tap(directory: &Directory, port: &Port, policy: &Policy, direction: Direct
     let vm = &port.unit.instance.vm;
     let is_filtered = policy.rules.contains_key(&direction);
     let is_router = directory.routers.contains(vm);
+
     let mut lines = Vec::new();
     match (&port.segment, direction) {
         (Segment::Lan(_), Inbound) => {
-            lines.extend((is_filtered && !is_router).then(|| "jump untagged".to_owned()));
-            lines.extend(is_filtered.then(|| "jump from-lan".to_owned()));
-            lines.extend(
-                (!is_router && !may_autoconfigure(port, policy))
-                    .then(|| "icmpv6 type nd-router-advert drop".to_owned()),
-            );
+            if is_filtered && !is_router {
+                lines.push("jump untagged".to_owned());
+            }
+            if is_filtered {
+                lines.push("jump from-lan".to_owned());
+            }
+            if !is_router && !may_autoconfigure(port, policy) {
+                lines.push("icmpv6 type nd-router-advert drop".to_owned());
+            }
         }
         (Segment::Private(name), Outbound) => {
-            if let Some(gateway) = directory.networks.get(name).map(|network| network.settings.subnet.gateway()) {
-                let services = ["udp dport 53", "tcp dport 53", "udp dport 67"];
-                lines.extend(
-                    services.map(|service| format!("ip daddr {gateway} {service} goto vm-{vm}.{direction}.new")),
-                );
+            if let Some(network) = directory.networks.get(name) {
+                let gateway = network.settings.subnet.gateway();
+                for service in ["udp dport 53", "tcp dport 53", "udp dport 67"] {
+                    lines.push(format!("ip daddr {gateway} {service} goto vm-{vm}.{direction}.new"));
+                }
             }
         }
         (Segment::Lan(_), Outbound) | (Segment::Private(_), Inbound) => {}
     }
+
     lines.push(format!("jump vm-{vm}.{direction}"));
     if is_filtered {
         lines.extend([format!("jump link-{direction}"), rules::final_drop(vm, direction)]);

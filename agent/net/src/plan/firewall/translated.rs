@@ -34,6 +34,7 @@ pub fn ruleset(directory: &FirewallDirectory) -> Ruleset {
         table.chain(&chain, by_port + &rules::final_drop(vm, Inbound));
         owners.extend(policy.translated.iter().map(|ip| (ip, format!("{ip} : goto {chain}"))));
     }
+
     let Some((guests, chains)) = braced(owners.keys()).zip(braced(owners.values())) else { return table };
     let check = format!(
         "ct state established tcp flags & (syn | ack) != syn accept
@@ -42,11 +43,13 @@ pub fn ruleset(directory: &FirewallDirectory) -> Ruleset {
         ip daddr vmap {chains}"
     );
     table.chain("check", check);
+
     let forged = each(addresses(&directory.private_subnets, "ip"), |subnets| {
         let bridges = NetworkName::BRIDGE_PREFIX;
         format!("ct direction original ip saddr {subnets} iifname != \"{bridges}*\" ip daddr {guests} drop")
     });
     table.chain("published", forged + "goto check");
+
     // Each hook directly follows that of a translation.
     table.base_chain("prerouting", "filter hook prerouting priority -99", "ct status dnat goto published");
     table.base_chain("output", "filter hook output priority -99", "meta skuid != 0 goto check");

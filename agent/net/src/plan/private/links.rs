@@ -42,12 +42,14 @@ impl LinkChanges {
             };
             changes.tunnel = tunnel.commands(links);
             wanted.push(tunnel.name);
+
             for name in directory.networks.keys() {
                 let [bridge, vxlan] = of_network(directory, name, slot);
                 changes.networks.insert(name.clone(), bridge.commands(links) + &vxlan.commands(links));
                 wanted.extend([bridge.name, vxlan.name]);
             }
         }
+
         let own = links.by_name.keys().filter(|name| has_private_name(name) && links.is_private(name));
         changes.removals = each(own.filter(|name| !wanted.contains(name)), |name| format!("link delete dev {name}"));
         changes
@@ -102,6 +104,7 @@ impl WantedLink {
         let Self { name, kind, mtu, .. } = self;
         let mac = self.mac.as_ref().map(|mac| format!(" address {mac}")).unwrap_or_default();
         let master = self.master.as_ref().map(|bridge| format!(" master {bridge}")).unwrap_or_default();
+
         let mut batch = String::new();
         if links.index(name).is_none() {
             _ = writeln!(batch, "link add name {name} group {GROUP}{mac} type {kind}");
@@ -109,11 +112,13 @@ impl WantedLink {
         if !self.is_configured(links) {
             _ = writeln!(batch, "link set dev {name} group {GROUP} mtu {mtu}{mac}{master} up");
         }
+
         let mut present: BTreeSet<_> = links.addresses_of(name).map(|address| (address.ip, address.prefix)).collect();
         if !present.is_empty() && self.addresses.first().is_some_and(|primary| !present.contains(primary)) {
             _ = writeln!(batch, "address flush dev {name} to 0.0.0.0/0");
             present.clear();
         }
+
         let wanted: BTreeSet<_> = self.addresses.iter().copied().collect();
         for (ip, prefix) in present.difference(&wanted) {
             _ = writeln!(batch, "address delete {ip}/{prefix} dev {name}");
@@ -121,6 +126,7 @@ impl WantedLink {
         for (ip, prefix) in self.addresses.iter().filter(|address| !present.contains(address)) {
             _ = writeln!(batch, "address add {ip}/{prefix} dev {name}");
         }
+
         if batch.is_empty() {
             batch.extend(self.missing_route(links));
         }

@@ -30,7 +30,32 @@ struct Network {
 
 pub fn ruleset(directory: &Directory, sources: &Sources) -> Ruleset {
     let mut rules = Ruleset::default();
-    let Some(slot) = directory.slot.filter(|_| !directory.networks.is_empty()) else { return rules };
+    let Some(slot) = directory.slot else { return rules };
+    if directory.networks.is_empty() {
+        return rules;
+    }
+
+    let networks = networks_of(directory, slot);
+    add_sets(&mut rules, directory, &networks);
+
+    rules.base_chain("prerouting", "filter hook prerouting priority raw", prerouting(&networks));
+    rules.base_chain("output", "filter hook output priority raw", output());
+
+    // DNS is redirected before Docker can give it to a container that publishes port 53.
+    let of_guests = each(&networks, |network| format!("iifname {} {}", network.bridge, redirect_dns(network)));
+    rules.base_chain("dns-of-guests", "nat hook prerouting priority -110", of_guests);
+    rules.base_chain("dns-of-host", "nat hook output priority -110", each(&networks, redirect_dns));
+
+    rules.base_chain("input", "filter hook input priority filter", input(&networks));
+    rules.base_chain("forward", "filter hook forward priority filter", forward(&networks));
+
+    rules.base_chain("postrouting", "nat hook postrouting priority srcnat", each(&networks, masquerade));
+    sources.add_outbound_rules(&mut rules);
+    rules
+}
+
+/// Returns the private networks, as the rules of the host in `slot` name them.
+fn networks_of(directory: &Directory, slot: HostSlot) -> Vec<Network> {
     let networks = directory.networks.iter().map(|(name, network)| Network {
         bridge: format!("\"{}\"", name.bridge()),
         subnet: network.settings.subnet,
@@ -39,25 +64,20 @@ pub fn ruleset(directory: &Directory, sources: &Sources) -> Ruleset {
         outside: if network.settings.nat { "accept" } else { "reject" },
         host_ports: host_ports(&network.settings.host_ports, directory),
     });
-    let networks: Vec<_> = networks.collect();
+    networks.collect()
+}
+
+/// Adds the sets of addresses that the chains refer to.
+fn add_sets(rules: &mut Ruleset, directory: &Directory, networks: &[Network]) {
     let peers = directory.peers.values().filter_map(|peer| peer.address.ip());
     let hosts: BTreeSet<_> = directory.protected_addresses().chain(peers).filter(IpAddr::is_ipv4).collect();
     let replicas = directory.services.by_vm.values().flat_map(|service| &service.replicas);
+    let replicas: BTreeSet<_> = replicas.map(|replica| replica.ip).collect();
+
     rules.set("hosts", "ipv4_addr", hosts);
     rules.set("subnets", "ipv4_addr; flags interval", networks.iter().map(|network| network.subnet));
-    rules.set("replicas", "ipv4_addr", replicas.map(|replica| replica.ip).collect::<BTreeSet<_>>());
+    rules.set("replicas", "ipv4_addr", replicas);
     rules.set("services", "ipv4_addr", directory.services.internal_addresses());
-    rules.base_chain("prerouting", "filter hook prerouting priority raw", prerouting(&networks));
-    rules.base_chain("output", "filter hook output priority raw", output());
-    // DNS is redirected before Docker can give it to a container that publishes port 53.
-    let of_guests = each(&networks, |network| format!("iifname {} {}", network.bridge, redirect_dns(network)));
-    rules.base_chain("dns-of-guests", "nat hook prerouting priority -110", of_guests);
-    rules.base_chain("dns-of-host", "nat hook output priority -110", each(&networks, redirect_dns));
-    rules.base_chain("input", "filter hook input priority filter", input(&networks));
-    rules.base_chain("forward", "filter hook forward priority filter", forward(&networks));
-    rules.base_chain("postrouting", "nat hook postrouting priority srcnat", each(&networks, masquerade));
-    sources.add_outbound_rules(&mut rules);
-    rules
 }
 
 /// A container engine may have translated the destination, and an untracked packet does not match. A floating address

@@ -20,11 +20,13 @@ const CLOSING: &str = "tcp flags & (fin | rst)";
 pub fn ruleset(directory: &Directory, links: &Links) -> Ruleset {
     let mut table = Ruleset::default();
     table.dynamic_set("flows", "ipv4_addr . inet_service . ipv4_addr . inet_service : ipv4_addr", "5d", 262_144);
+
     for name in directory.networks.keys() {
         let bridge = name.bridge();
         let services: Vec<_> = directory.services.internal(name.as_str()).collect();
         let addresses = braced(services.iter().map(|(_, ip)| ip));
         let Some((index, addresses)) = links.index(&bridge).zip(addresses) else { continue };
+
         let mut rules = format!(
             "ip daddr != {addresses} accept
             {SYN} delete @flows {{ {FLOW} : 0.0.0.0 }}
@@ -36,7 +38,9 @@ pub fn ruleset(directory: &Directory, links: &Links) -> Ruleset {
             table.chain(&own, of_service(&directory.services.by_vm[vm], &own, &bridge));
             table.counter(own);
         }
-        // A recreated bridge has no rules. Its new index changes the ruleset.
+
+        // A recreated bridge has no rules, so the chain is named after its index: a new index changes the ruleset,
+        // which is then installed again.
         table.base_chain(
             format!("bridge{index}"),
             &format!("filter hook ingress device \"{bridge}\" priority 0"),
@@ -55,6 +59,7 @@ fn of_service(service: &Backends, counter: &str, bridge: &str) -> String {
         replicas.retain(|replica| replica.is_ready);
         text = format!("{SYN} counter name \"{counter}\"\n");
     }
+
     let first: Vec<_> = replicas.iter().map(|replica| (usize::from(replica.number), replica.ip)).collect();
     let second = replicas.iter().map(|replica| replica.ip).enumerate().collect();
     let mut unrecorded = String::new();
@@ -64,9 +69,11 @@ fn of_service(service: &Backends, counter: &str, bridge: &str) -> String {
         let map = braced(choices.iter().map(|(value, ip)| format!("{value} : {ip}")));
         unrecorded.extend(map.map(|map| format!("fwd ip to {hash} map {map} device \"{bridge}\"\n")));
     }
+
     if let Some(any) = replicas.first() {
         _ = writeln!(text, "{CLOSING} != 0 update @flows {{ {FLOW} timeout 2m : {} }}", any.ip);
     }
+
     format!(
         "{text}fwd ip to {FLOW} map @flows device \"{bridge}\"\n{unrecorded}meta l4proto tcp reject with tcp reset\n"
     )

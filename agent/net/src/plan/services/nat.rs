@@ -21,57 +21,86 @@ pub fn ruleset(directory: &Directory, plan: &ServicePlan) -> Ruleset {
     if frontends.is_empty() {
         return table;
     }
-    for vm in frontends.iter().map(|frontend| &frontend.vm).collect::<BTreeSet<_>>() {
+
+    let vms: BTreeSet<_> = frontends.iter().map(|frontend| &frontend.vm).collect();
+    for vm in vms {
         table.counter(format!("{COUNTER_PREFIX}{vm}"));
     }
-    let mut internal = Vec::new();
-    let mut on_hosts = Vec::new();
-    let mut on_floating = Vec::new();
-    let mut floating = BTreeSet::new();
-    for frontend in frontends {
-        match frontend.entry {
-            Entry::Internal(ip) => internal.push(format!("ip daddr {ip} {}", translate(frontend, &frontend.targets))),
-            Entry::Published(port @ PublishedPort { address: Some(ip), .. }) => {
-                floating.insert(ip);
-                on_floating.extend(of_published(frontend, port).iter().map(|rule| format!("ip daddr {ip} {rule}")));
-            }
-            Entry::Published(port) => on_hosts.extend(of_published(frontend, port)),
-        }
+
+    let rules = FrontendRules::of(frontends);
+    table.chain("refuse", "meta l4proto tcp reject with tcp reset\nreject");
+    table.chain("internal", rules.internal.join("\n"));
+    table.chain("on-hosts", rules.on_hosts.join("\n"));
+    table.chain("published", published(directory, &rules.on_floating));
+
+    // A provider delivers to the former holder until it has changed the route, so a host also translates the provider's
+    // addresses that it does not hold.
+    let delivered = each(provider_links, |(ip, link)| format!("iifname \"{link}\" ip daddr {ip} goto published"));
+    let prerouting = from_guests(directory) + &delivered + TO_THIS_HOST;
+    table.base_chain("prerouting", "nat hook prerouting priority -100", prerouting);
+    table.base_chain("output", "nat hook output priority -100", format!("jump internal\n{TO_THIS_HOST}"));
+    table.base_chain("postrouting", "nat hook postrouting priority 100", masquerade(directory));
+
+    if let Some(replies) = mark_replies(directory, return_routes) {
+        let marking = replies + &sources.mark_outbound(&return_routes.marks);
+        table.base_chain("replies", "filter hook prerouting priority -98", marking);
     }
-    let floating = braced(floating);
-    on_floating.extend(floating.iter().map(|all| format!("ip daddr {all} meta l4proto != icmp goto refuse")));
-    let published = format!(
+
+    if let Some(all) = braced(&rules.floating_addresses) {
+        // While an address moves, hosts and routers may pass its packets in a circle. The ICMP error at their expiry would
+        // abort a TCP handshake that can still succeed.
+        table.base_chain("loops", "filter hook forward priority 0", format!("ip daddr {all} ip ttl < 16 drop"));
+    }
+
+    sources.add_inbound_rules(&mut table, directory);
+    table
+}
+
+/// The rules of the frontends, by the kind of address that clients connect to.
+#[derive(Default)]
+struct FrontendRules {
+    internal: Vec<String>,
+    on_hosts: Vec<String>,
+    on_floating: Vec<String>,
+    floating_addresses: BTreeSet<Ipv4Addr>,
+}
+
+impl FrontendRules {
+    /// Returns the rules that translate the connections of `frontends`, and refuse all others to a floating address.
+    fn of(frontends: &[Frontend]) -> Self {
+        let mut rules = Self::default();
+        for frontend in frontends {
+            match frontend.entry {
+                Entry::Internal(ip) => {
+                    rules.internal.push(format!("ip daddr {ip} {}", translate(frontend, &frontend.targets)));
+                }
+                Entry::Published(port @ PublishedPort { address: Some(ip), .. }) => {
+                    rules.floating_addresses.insert(ip);
+                    for rule in of_published(frontend, port) {
+                        rules.on_floating.push(format!("ip daddr {ip} {rule}"));
+                    }
+                }
+                Entry::Published(port) => rules.on_hosts.extend(of_published(frontend, port)),
+            }
+        }
+
+        if let Some(all) = braced(&rules.floating_addresses) {
+            rules.on_floating.push(format!("ip daddr {all} meta l4proto != icmp goto refuse"));
+        }
+        rules
+    }
+}
+
+/// Returns the rules that lead to the published ports. Loopback, link-local and private addresses have none.
+fn published(directory: &Directory, on_floating: &[String]) -> String {
+    format!(
         "ip daddr {{ 127.0.0.0/8, 169.254.0.0/16 }} accept
         {private}
         {on_floating}
         goto on-hosts",
         private = each(directory.networks.values(), |network| format!("ip daddr {} accept", network.settings.subnet)),
         on_floating = on_floating.join("\n"),
-    );
-    table.chain("refuse", "meta l4proto tcp reject with tcp reset\nreject");
-    table.chain("internal", internal.join("\n"));
-    table.chain("on-hosts", on_hosts.join("\n"));
-    table.chain("published", published);
-    // A provider delivers to the former holder until it has changed the route.
-    let delivered = each(provider_links, |(ip, link)| format!("iifname \"{link}\" ip daddr {ip} goto published"));
-    let prerouting = from_guests(directory) + &delivered + TO_THIS_HOST;
-    table.base_chain("prerouting", "nat hook prerouting priority -100", prerouting);
-    table.base_chain("output", "nat hook output priority -100", format!("jump internal\n{TO_THIS_HOST}"));
-    table.base_chain("postrouting", "nat hook postrouting priority 100", masquerade(directory));
-    if let Some(rule) = mark_replies(directory, return_routes) {
-        table.base_chain(
-            "replies",
-            "filter hook prerouting priority -98",
-            rule + &sources.mark_outbound(&return_routes.marks),
-        );
-    }
-    if let Some(all) = floating {
-        // While an address moves, hosts and routers may pass its packets in a circle. The ICMP error at their expiry would
-        // abort a TCP handshake that can still succeed.
-        table.base_chain("loops", "filter hook forward priority 0", format!("ip daddr {all} ip ttl < 16 drop"));
-    }
-    sources.add_inbound_rules(&mut table, directory);
-    table
+    )
 }
 
 /// The reply to a guest is not marked, because the table of an uplink has no route to a private network.

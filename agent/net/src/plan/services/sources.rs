@@ -35,6 +35,22 @@ struct Outbound {
     links: Option<BTreeSet<String>>,
 }
 
+impl Outbound {
+    /// Returns how this host sends the packets of a VM whose outbound address is `ip`.
+    fn new(ip: Ipv4Addr, directory: &Directory, facts: &Facts) -> Self {
+        let is_held = directory.services.holdings.get(&ip).is_some_and(|holder| !holder.is_releasing);
+        let link = floating_link(facts, ip);
+        let address = if is_held && link.is_some() { Some(ip) } else { None };
+
+        let has_default_route = facts.links.uplinks().next().is_some();
+        if !has_default_route {
+            return Self { address, links: None };
+        }
+        let links = link.into_iter().chain(facts.links.uplinks()).map(str::to_owned).collect();
+        Self { address, links: Some(links) }
+    }
+}
+
 impl Sources {
     pub(super) fn new(directory: &Directory, facts: &Facts) -> Self {
         let mut sources = Self::default();
@@ -44,14 +60,11 @@ impl Sources {
                 sources.kept.extend(replicas.clone());
             }
             if let Some(ip) = service.settings.outbound_address {
-                let is_held = directory.services.holdings.get(&ip).is_some_and(|holder| !holder.is_releasing);
-                let link = floating_link(facts, ip);
-                let links = link.into_iter().chain(facts.links.uplinks()).map(str::to_owned).collect();
-                let links = facts.links.uplinks().next().and(Some(links));
-                let outbound = Outbound { address: (is_held && link.is_some()).then_some(ip), links };
+                let outbound = Outbound::new(ip, directory, facts);
                 sources.outbound.extend(replicas.map(|replica| (replica, outbound.clone())));
             }
         }
+
         if !sources.outbound.is_empty() {
             let checked = directory.firewalls.policies.values().flat_map(|policy| &policy.translated);
             sources.within_cluster =
@@ -62,7 +75,10 @@ impl Sources {
 
     /// Returns the floating address from which this host sends a guest's packets to `destination`.
     pub(super) fn outbound_address(&self, guest: Ipv4Addr, destination: Ipv4Addr) -> Option<Ipv4Addr> {
-        self.outbound.get(&guest)?.address.filter(|_| !self.within_cluster.contains(&destination.into()))
+        if self.within_cluster.contains(&destination.into()) {
+            return None;
+        }
+        self.outbound.get(&guest)?.address
     }
 
     /// Adds the rules that keep the clients' addresses to the table that translates their destination.

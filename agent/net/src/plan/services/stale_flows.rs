@@ -108,7 +108,7 @@ impl Translations {
                 let is_displaced = listeners.iter().any(|listener| frontend.displaced.contains(listener));
                 let is_on_hosts = self.hosts.contains(&ip.into()) && !is_displaced;
                 let has_address = port.address.map_or(is_on_hosts, |own| own == ip);
-                port.translate(destination.port()).filter(|_| has_address && port.protocol == protocol)
+                if has_address && port.protocol == protocol { port.translate(destination.port()) } else { None }
             }
         }
     }

@@ -191,13 +191,16 @@ impl Copies<'_> {
         let host = state.name_of(standby.node);
         let (why, hint) = if let Some(obstacle) = target_obstacle(state, capacity, id, standby.node) {
             (format!("{host}: {obstacle}"), format!("fix that on {host}"))
-        } else if let Some(error) = self.error().filter(|_| standby.copy != CopyState::Sealed) {
+        } else if standby.copy != CopyState::Sealed
+            && let Some(error) = self.error()
+        {
             (error.message, error.hint.unwrap_or_else(|| self.relay_hint()))
         } else {
             let shortfall = self.shortfall(standby).filter(|shortfall| !shortfall.is_temporary)?;
             let why = format!("it is waiting for {}", shortfall_text(&shortfall));
             (why, format!("see `blixard explain {}`, or repeat the move with --force", shortfall.awaited))
         };
+
         let cancel = if standby.handover == Some(Handover::Drain) && self.instance.placement.is_some() {
             end_drain_command(state, self.primary)
         } else {
@@ -215,7 +218,11 @@ impl Copies<'_> {
         let Self { state, id, primary, .. } = *self;
         let is_down = self.instance.placement.is_none() && state.is_desired(id);
         let waits = is_down && state.is_evacuating(primary) && standby.copy == CopyState::InSync;
-        let ErrorText { message, hint } = self.error().filter(|_| waits)?;
+        if !waits {
+            return None;
+        }
+
+        let ErrorText { message, hint } = self.error()?;
         Some(self.new_problem(
             ProblemCode::MoveStuck,
             format!("{id} is down, and cannot start on {}: {message}", state.name_of(standby.node)),
