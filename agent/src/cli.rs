@@ -443,11 +443,9 @@ impl Command {
 
 /// Runs a command. Each command's help describes its exit status.
 pub fn run(cli: Cli) -> ExitCode {
-    // The activation script may have inherited BLIXARD_HOST from the user.
-    let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Command::Switching(_)));
-    let needs_this_host = cli.command.is_local_only() || cli.command.is_service();
-    let remote = remote.filter(|remote| remote.is_explicit() || !needs_this_host);
+    let remote = select_remote(cli.remote, &cli.command);
     width::install(cli.layout);
+
     let finish = |result| finish(result, OutputFormat { json: cli.json });
     match cli.command {
         subcommand if remote.is_some() && subcommand.is_local_only() => finish(Err(error::CliError::LocalOnly)),
@@ -477,6 +475,22 @@ pub fn run(cli: Cli) -> ExitCode {
             })))
         }
     }
+}
+
+/// Returns the remote host to which `command` connects, or `None` for the local agent.
+fn select_remote(args: remote::RemoteArgs, command: &Command) -> Option<remote::Remote> {
+    let remote = args.remote()?;
+
+    // The activation script may have inherited BLIXARD_HOST from the user, but its warning is about this host.
+    if matches!(command, Command::Switching(_)) {
+        return None;
+    }
+
+    let needs_this_host = command.is_local_only() || command.is_service();
+    if needs_this_host && !remote.is_explicit() {
+        return None;
+    }
+    Some(remote)
 }
 
 async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error::CliError> {

@@ -95,41 +95,75 @@ fn rejoin(words: &[String]) -> Vec<String> {
 /// Finds the argument to which the last word belongs. clap's parser cannot, because the command line is incomplete.
 fn parse(root: &Command, words: &[String]) -> Option<Request> {
     let (current, before) = words.split_last()?;
-    let mut command = root;
-    let mut path = Vec::new();
-    let mut position = 0;
-    let mut socket = PathBuf::from(SOCKET);
-    let mut global_options = Vec::new();
-    // The option whose value is the current word.
-    let mut open_option = None;
-    let mut before = before.iter();
-    while let Some(word) = before.next() {
-        if let Some(option) = value_option(command, word) {
-            let attached = word.split_once('=').map(|(_, value)| value);
-            match attached.or_else(|| before.next().map(String::as_str)).map(expand) {
-                None => open_option = Some(option),
-                Some(value) if path.is_empty() => global_options.push(format!("--{}={value}", option.get_long()?)),
-                Some(value) if option.get_id() == "socket" => socket = value.into(),
-                Some(_) => {}
-            }
-        } else if command.has_subcommands() {
-            command = command.find_subcommand(word)?;
-            path.push(command.get_name());
-        } else if !word.starts_with('-') {
-            position += 1;
-        }
-    }
-    let argument = match open_option {
-        Some(option) => option,
-        None if current.starts_with('-') => value_option(command, current).filter(|_| current.contains('='))?,
-        None => {
-            let repeated = command.get_positionals().last();
-            let repeated = repeated.filter(|last| matches!(last.get_action(), ArgAction::Append));
-            command.get_positionals().nth(position).or(repeated)?
-        }
-    };
+    let context = Context::parse(root, before)?;
+    let names = accepted_names(&context.path, context.argument_of(current)?)?;
     let prefix = current.rsplit(['=', '@']).next()?.to_owned();
-    Some(Request { names: accepted_names(&path, argument)?, prefix, socket, global_options })
+    Some(Request { names, prefix, socket: context.socket, global_options: context.global_options })
+}
+
+/// What the words before the one to complete have specified.
+struct Context<'a> {
+    /// The innermost subcommand.
+    command: &'a Command,
+    /// The names of the subcommands that lead to it.
+    path: Vec<&'a str>,
+    /// The number of positional arguments that it already has.
+    positionals: usize,
+    /// The option whose value is the word to complete.
+    open_option: Option<&'a Arg>,
+    socket: PathBuf,
+    global_options: Vec<String>,
+}
+
+impl<'a> Context<'a> {
+    /// Reads the words from left to right. Returns `None` for an unknown subcommand.
+    fn parse(root: &'a Command, words: &[String]) -> Option<Self> {
+        let mut context = Self {
+            command: root,
+            path: Vec::new(),
+            positionals: 0,
+            open_option: None,
+            socket: PathBuf::from(SOCKET),
+            global_options: Vec::new(),
+        };
+
+        let mut words = words.iter();
+        while let Some(word) = words.next() {
+            if let Some(option) = value_option(context.command, word) {
+                let attached = word.split_once('=').map(|(_, value)| value);
+                let value = attached.or_else(|| words.next().map(String::as_str));
+                match value.map(expand) {
+                    None => context.open_option = Some(option),
+                    Some(value) if context.path.is_empty() => {
+                        context.global_options.push(format!("--{}={value}", option.get_long()?));
+                    }
+                    Some(value) if option.get_id() == "socket" => context.socket = value.into(),
+                    Some(_) => {}
+                }
+            } else if context.command.has_subcommands() {
+                context.command = context.command.find_subcommand(word)?;
+                context.path.push(context.command.get_name());
+            } else if !word.starts_with('-') {
+                context.positionals += 1;
+            }
+        }
+        Some(context)
+    }
+
+    /// Returns the argument of which `current`, the word to complete, is the value.
+    fn argument_of(&self, current: &str) -> Option<&'a Arg> {
+        if let Some(option) = self.open_option {
+            return Some(option);
+        }
+        if current.starts_with('-') {
+            // Without `=`, the word is still the option's name, which the static script completes.
+            return if current.contains('=') { value_option(self.command, current) } else { None };
+        }
+
+        let last = self.command.get_positionals().last();
+        let repeated = last.filter(|last| matches!(last.get_action(), ArgAction::Append));
+        self.command.get_positionals().nth(self.positionals).or(repeated)
+    }
 }
 
 /// Returns the option that `word` names, if that option takes a value.

@@ -41,29 +41,23 @@ impl Handover<'_> {
         }
     }
 
+    /// Watches the status until the handover has ended. Reconnects if the agent is briefly unreachable.
     async fn follow(&self, options: &WriteOptions) -> CliResult {
-        let Self { name, to, .. } = self;
         let has_contact = Cell::new(false);
         let is_dropped = Cell::new(false);
-        let mut last_contact = Instant::now();
         let progress = |status: &proto::StatusReply| {
             has_contact.set(true);
-            self.progress(status).unwrap_or_else(|| {
+            let Some(progress) = self.progress(status) else {
+                // The reason is not in the status, so it is read from the events once the watch has ended.
                 is_dropped.set(true);
-                WaitState::Failed(String::new())
-            })
-        };
-        let done =
-            |status: &proto::StatusReply| match self.find(status).map(|shown| (shown.state(), &shown.last_migration)) {
-                Some((_, Some(last))) if self.begun.live && last.error.is_empty() => {
-                    format!("{name} has migrated to {to}: that {}", migrations::outcome(last))
-                }
-                Some((Some(InstanceState::Running), _)) => format!("{name} is running on {to}"),
-                _ => format!("the volumes of {name} are on {to}"),
+                return WaitState::Failed(String::new());
             };
-        let measure = |status: &proto::StatusReply| {
-            self.find(status).and_then(|shown| copy_progress(shown).or_else(|| migrations::line(shown)))
+            progress
         };
+        let measure = |status: &proto::StatusReply| self.meter_line(status);
+        let done = |status: &proto::StatusReply| self.success_message(status);
+
+        let mut last_contact = Instant::now();
         loop {
             let watched = match connect(options.path()).await {
                 Ok(client) => watch_with_meter(progress, measure, client, options.path(), options.output, done).await,
@@ -72,6 +66,7 @@ impl Handover<'_> {
             if has_contact.take() {
                 last_contact = Instant::now();
             }
+
             match watched {
                 Err(_) if is_dropped.get() => return Err(CliError::Aborted(self.why_dropped(options).await)),
                 Err(error) if error.is_unreachable() && last_contact.elapsed() < RECONNECT_TIMEOUT => {
@@ -80,6 +75,29 @@ impl Handover<'_> {
                 ended => return ended,
             }
         }
+    }
+
+    /// Returns the progress of the copy of the volumes, or else that of the live migration.
+    fn meter_line(&self, status: &proto::StatusReply) -> Option<String> {
+        let shown = self.find(status)?;
+        copy_progress(shown).or_else(|| migrations::line(shown))
+    }
+
+    /// Returns the message for a handover that has completed.
+    fn success_message(&self, status: &proto::StatusReply) -> String {
+        let Self { name, to, begun } = self;
+        if let Some(shown) = self.find(status) {
+            if begun.live
+                && let Some(last) = &shown.last_migration
+                && last.error.is_empty()
+            {
+                return format!("{name} has migrated to {to}: that {}", migrations::outcome(last));
+            }
+            if shown.state() == Some(InstanceState::Running) {
+                return format!("{name} is running on {to}");
+            }
+        }
+        format!("the volumes of {name} are on {to}")
     }
 
     fn find<'a>(&self, status: &'a proto::StatusReply) -> Option<&'a proto::Instance> {

@@ -43,6 +43,7 @@ pub async fn watch_with_meter(
 ) -> CliResult {
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
+
     let mut last_message = String::new();
     let mut meter = Meter::default();
     let mut gone = std::pin::pin!(stdout_closed());
@@ -56,10 +57,12 @@ pub async fn watch_with_meter(
             WaitState::Failed(why) => return Err(CliError::Aborted(why)),
             WaitState::Pending(now) => now,
         };
+
         if now != last_message && !output.print_progress(&format!("{now}\n"))? {
             return Ok(ExitCode::SUCCESS);
         }
         last_message = now;
+
         if let Some(line) = measure(&status) {
             meter.show(&line);
         }

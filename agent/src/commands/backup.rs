@@ -46,9 +46,11 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     if file.exists() {
         return Err(CliError::Backup(BackupError::Exists { path: file.clone() }));
     }
+
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::BackupRequest { freshness: options.freshness().into() };
     let mut pieces = client.backup(request).await.map_err(CliError::Rpc)?.into_inner();
+
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(format!(".{}.unfinished", std::process::id()));
     let unfinished = NewFile::create(temporary.into()).map_err(failed)?;
@@ -56,11 +58,13 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     while let Some(piece) = pieces.message().await.map_err(CliError::Rpc)? {
         out.write_all(&piece.bytes).map_err(failed)?;
     }
-    // A write that fails late must not look like a damaged backup.
+
+    // A write error may surface only at the sync. Sync first, so that the error is not reported as a damaged backup.
     unfinished.file.sync_all().map_err(failed)?;
     let head = recovery::verify(&unfinished.temporary).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
+
     options.output.print_message(&format!(
         "{}: backup up to log entry {}, {bytes} bytes, verified\n\
          This is the cluster's state. It contains no volume; `blixard volume backup` backs those up.\n\
@@ -73,15 +77,19 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
 pub fn restore(args: &RestoreArgs) -> CliResult {
     let config = args.offline.config()?;
     let restorable = recovery::load_backup(&args.file, config, Level::NEWEST).map_err(CliError::Recovery)?;
-    if let Some((_, member)) = restorable.state().node_named(restorable.name()).filter(|_| !args.replace) {
+    if !args.replace
+        && let Some((_, member)) = restorable.state().node_named(restorable.name())
+    {
         let name = member.name.clone();
         let address = member.address.clone();
         return Err(CliError::Recovery(RecoveryError::Begin(BeginEpochError::NameTaken { name, address })));
     }
+
     let cluster = restorable.cluster();
     let output = args.offline.output;
     output.print_progress(&warning(&restorable))?;
     confirm(cluster, &args.confirmation, output)?;
+
     let epoch = restorable.restore(args.replace).map_err(CliError::Recovery)?;
     let cluster = short_id(cluster);
     let epoch = epoch.number;

@@ -146,49 +146,69 @@ pub struct RecoverArgs {
 pub async fn run(command: &ClusterCommand) -> CliResult {
     match command {
         ClusterCommand::Authority { pem: true, options } => print_certificates(options).await,
-        ClusterCommand::Authority { pem: false, options } => {
-            let authority = get_status(options).await?.cluster.unwrap_or_default().authority;
-            if authority.is_empty() {
-                return Err(CliError::Rpc(Status::unavailable("the cluster is still bootstrapping\nhint: try again")));
-            }
-            options.output.print_result(&authority, || serde_json::json!({ "authority": authority }))
-        }
+        ClusterCommand::Authority { pem: false, options } => print_fingerprint(options).await,
         ClusterCommand::Shutdown(args) => shutdown(args).await,
-        ClusterCommand::Resume(options) => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            client.resume_takeover(proto::ResumeTakeoverRequest {}).await.map_err(CliError::Rpc)?;
-            options.output.print_message("failover is resumed")
-        }
-        ClusterCommand::TransferLeader { name, options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let name = name.as_ref().map(ToString::to_string).unwrap_or_default();
-            let request = proto::TransferLeaderRequest { name };
-            let leader = client.transfer_leader(request).await.map_err(CliError::Rpc)?.into_inner().leader;
-            options.output.print_result(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
-        }
+        ClusterCommand::Resume(options) => resume_failover(options).await,
+        ClusterCommand::TransferLeader { name, options } => transfer_leader(name.as_ref(), options).await,
         ClusterCommand::RotateCa { certificate, key, options } => {
-            let given = certificate.as_ref().zip(key.as_ref()).map(|(certificate, key)| {
-                Ok::<_, CliError>(proto::GivenAuthority { certificate: read(certificate)?, key: read(key)? })
-            });
-            let given = given.transpose()?;
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            client.rotate_authority(proto::RotateAuthorityRequest { given }).await.map_err(CliError::Rpc)?;
-            let message = "the certificate authority is being rotated; `blixard status` lists the remaining hosts";
-            options.output.print_message(message)
+            rotate_ca(certificate.as_deref(), key.as_deref(), options).await
         }
-        ClusterCommand::RotateSecret(options) => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            client.rotate_secret(proto::RotateSecretRequest {}).await.map_err(CliError::Rpc)?;
-            options.output.print_message(
-                "the cluster secret is rotated; on every host, set cluster.secret_file to the new secret and remove \
-                 cluster.next_secret_file; `blixard status` lists the remaining hosts",
-            )
-        }
+        ClusterCommand::RotateSecret(options) => rotate_secret(options).await,
         ClusterCommand::Backup(args) => backup(args).await,
         ClusterCommand::Restore(args) => restore(args),
         ClusterCommand::Recover(args) => recover(args),
         ClusterCommand::Rejoin(offline) => rejoin(offline),
     }
+}
+
+/// Prints the fingerprint of the cluster's CA.
+async fn print_fingerprint(options: &ReadOptions) -> CliResult {
+    let authority = get_status(options).await?.cluster.unwrap_or_default().authority;
+    if authority.is_empty() {
+        return Err(CliError::Rpc(Status::unavailable("the cluster is still bootstrapping\nhint: try again")));
+    }
+    options.output.print_result(&authority, || serde_json::json!({ "authority": authority }))
+}
+
+/// Resumes a frozen failover.
+async fn resume_failover(options: &WriteOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    client.resume_takeover(proto::ResumeTakeoverRequest {}).await.map_err(CliError::Rpc)?;
+    options.output.print_message("failover is resumed")
+}
+
+/// Transfers leadership to the server `name`, or to the fastest server.
+async fn transfer_leader(name: Option<&NodeName>, options: &WriteOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::TransferLeaderRequest { name: name.map(ToString::to_string).unwrap_or_default() };
+    let leader = client.transfer_leader(request).await.map_err(CliError::Rpc)?.into_inner().leader;
+    options.output.print_result(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
+}
+
+/// Starts a rotation to the CA in these files, or to one that the cluster generates.
+async fn rotate_ca(certificate: Option<&Path>, key: Option<&Path>, options: &WriteOptions) -> CliResult {
+    let given = match (certificate, key) {
+        (Some(certificate), Some(key)) => {
+            Some(proto::GivenAuthority { certificate: read(certificate)?, key: read(key)? })
+        }
+        _ => None,
+    };
+
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    client.rotate_authority(proto::RotateAuthorityRequest { given }).await.map_err(CliError::Rpc)?;
+
+    let message = "the certificate authority is being rotated; `blixard status` lists the remaining hosts";
+    options.output.print_message(message)
+}
+
+/// Makes the next cluster secret the current one.
+async fn rotate_secret(options: &WriteOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    client.rotate_secret(proto::RotateSecretRequest {}).await.map_err(CliError::Rpc)?;
+    options.output.print_message(
+        "the cluster secret is rotated; on every host, set cluster.secret_file to the new secret and remove \
+         cluster.next_secret_file; `blixard status` lists the remaining hosts",
+    )
 }
 
 fn read(path: &Path) -> Result<String, CliError> {

@@ -44,41 +44,61 @@ impl<'a> GuestPath<'a> {
         let is_name = name.parse::<VmName>().is_ok() || name.parse::<InstanceId>().is_ok();
         is_name.then_some(Self { user, name, path })
     }
+
+    /// Returns whether the path names one of `instances`, or its VM.
+    fn exists_in(&self, instances: &[proto::Instance]) -> bool {
+        instances.iter().any(|instance| instance.vm == self.name || instance.name == self.name)
+    }
 }
 
 pub async fn cp(args: &CpArgs) -> CliResult {
     let CpArgs { source, destination, recursive, port, stored, socket } = args;
     let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
     let instances = read_status(&mut client, proto::Freshness::Stale).await?.instances;
+
     // A local file name may contain a colon, so only the name of an existing VM makes a path remote.
-    let exists = |guest: &GuestPath<'_>| instances.iter().any(|one| one.vm == guest.name || one.name == guest.name);
-    let parsed = [GuestPath::parse(source), GuestPath::parse(destination)];
-    let sides = parsed.map(|side| side.filter(exists));
-    let guest = match (sides, parsed) {
-        ([Some(guest), None] | [None, Some(guest)], _) => guest,
-        ([Some(_), Some(_)], _) => return Err(CliError::CopySides { why: "both paths are in a VM" }),
-        (_, [_, Some(unknown)] | [Some(unknown), _]) => {
-            return Err(CliError::UnknownVm { name: unknown.name.to_owned() });
-        }
-        (_, [None, None]) => return Err(CliError::CopySides { why: "neither path is in a VM" }),
+    let guest_source = GuestPath::parse(source).filter(|path| path.exists_in(&instances));
+    let guest_destination = GuestPath::parse(destination).filter(|path| path.exists_in(&instances));
+    let guest = match (guest_source, guest_destination) {
+        (Some(guest), None) | (None, Some(guest)) => guest,
+        (Some(_), Some(_)) => return Err(CliError::CopySides { why: "both paths are in a VM" }),
+        (None, None) => return Err(no_guest_error(source, destination)),
     };
-    if stored.is_stored() && sides[0].is_none() {
+    if stored.is_stored() && guest_source.is_none() {
         return Err(CliError::CopySides { why: "a backup or snapshot can only be the source" });
     }
     let instance = only_instance(&mut client, guest.name).await?.name;
-    let operand = |side: Option<GuestPath<'_>>, argument: &str| match side {
-        Some(GuestPath { user, path, .. }) => format!("{user}@{instance}:{path}"),
-        None if argument.starts_with('/') || argument.is_empty() => argument.to_owned(),
-        // Otherwise scp would take the text before a colon for a host.
-        None => format!("./{argument}"),
-    };
+
     // With SFTP, the guest's shell does not interpret the path. OpenSSH before 9.0 defaults to the older protocol.
     let mut arguments = vec!["-s".to_owned()];
-    arguments.extend(recursive.then(|| "-r".to_owned()));
-    arguments.extend(["--".to_owned(), operand(sides[0], source), operand(sides[1], destination)]);
+    if *recursive {
+        arguments.push("-r".to_owned());
+    }
+    arguments.push("--".to_owned());
+    arguments.push(scp_operand(source, guest_source, &instance));
+    arguments.push(scp_operand(destination, guest_destination, &instance));
+
     let session = Session { socket: &socket.socket, user: guest.user, instance: &instance, port: *port, copy: None };
     if stored.is_stored() {
         return trial::copy_files(stored, &session, &arguments).await;
     }
     session.run(client, "scp", &arguments).await
+}
+
+/// Returns the error for two paths of which neither is in an existing VM.
+fn no_guest_error(source: &str, destination: &str) -> CliError {
+    match GuestPath::parse(destination).or_else(|| GuestPath::parse(source)) {
+        Some(unknown) => CliError::UnknownVm { name: unknown.name.to_owned() },
+        None => CliError::CopySides { why: "neither path is in a VM" },
+    }
+}
+
+/// Returns `argument` in the syntax of scp. `guest` is its parsed form, if the path is in `instance`.
+fn scp_operand(argument: &str, guest: Option<GuestPath<'_>>, instance: &str) -> String {
+    match guest {
+        Some(GuestPath { user, path, .. }) => format!("{user}@{instance}:{path}"),
+        None if argument.starts_with('/') || argument.is_empty() => argument.to_owned(),
+        // Without the prefix, scp would take the text before a colon for a host.
+        None => format!("./{argument}"),
+    }
 }

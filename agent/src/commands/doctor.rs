@@ -88,36 +88,57 @@ async fn examine(mut client: Client, node: proto::Node) -> Result<Host, (proto::
 fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
     let mut text = String::new();
     for (check, passed, _) in CHECKS {
-        let mut write_line = |severity: Severity, message: &str| {
-            let (word, colour) = match severity {
-                Severity::Ok => ("ok", Colour::Good),
-                Severity::Warning => ("warning", Colour::Waiting),
-                Severity::Fault => ("fault", Colour::Bad),
-            };
-            let mut prefix = format!("{}  {check:<12}  ", paint(&format!("{word:<7}"), colour, coloured));
-            for line in message.split('\n') {
-                let _ = writeln!(text, "{}", hang(&prefix, line, width::stdout()));
-                prefix = " ".repeat(columns(&prefix));
-            }
-        };
         let mut shown: Vec<_> = findings.iter().filter(|finding| finding.check == check).collect();
-        let was_made = !shown.is_empty();
-        shown.retain(|finding| shows_all || finding.severity > Severity::Ok);
-        if was_made && shown.is_empty() {
-            write_line(Severity::Ok, passed);
+        if shown.is_empty() {
+            continue;
         }
+
+        shown.retain(|finding| shows_all || finding.severity > Severity::Ok);
+        if shown.is_empty() {
+            text += &render_entry(check, Severity::Ok, passed, coloured);
+            continue;
+        }
+
         shown.sort_by_key(|finding| (std::cmp::Reverse(finding.severity), &finding.found, &finding.host));
-        for same in shown.chunk_by(|one, other| (&one.found, &one.fix) == (&other.found, &other.fix)) {
-            let hosts: Vec<_> = same.iter().take(MAX_NAMED_HOSTS).map(|finding| finding.host.as_str()).collect();
-            let more = if same.len() > MAX_NAMED_HOSTS {
-                format!(" and {} more", same.len() - MAX_NAMED_HOSTS)
-            } else {
-                String::new()
-            };
-            let fix = same[0].fix.as_ref().map(|fix| format!("\nfix: {fix}")).unwrap_or_default();
-            write_line(same[0].severity, &format!("{}{more}: {}{fix}", hosts.join(", "), escape(&same[0].found)));
+        for group in shown.chunk_by(|one, other| (&one.found, &one.fix) == (&other.found, &other.fix)) {
+            text += &render_entry(check, group[0].severity, &describe_group(group), coloured);
         }
     }
-    let number = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
-    format!("{text}\n{}, {}", count(number(Severity::Fault), "fault"), count(number(Severity::Warning), "warning"))
+
+    let faults = findings.iter().filter(|finding| finding.severity == Severity::Fault).count();
+    let warnings = findings.iter().filter(|finding| finding.severity == Severity::Warning).count();
+    format!("{text}\n{}, {}", count(faults, "fault"), count(warnings, "warning"))
+}
+
+/// Describes a finding that one or more hosts have in common, with its fix on a second line.
+fn describe_group(group: &[&Finding]) -> String {
+    let hosts: Vec<_> = group.iter().take(MAX_NAMED_HOSTS).map(|finding| finding.host.as_str()).collect();
+    let mut text = hosts.join(", ");
+    if group.len() > MAX_NAMED_HOSTS {
+        let _ = write!(text, " and {} more", group.len() - MAX_NAMED_HOSTS);
+    }
+
+    let Finding { found, fix, .. } = group[0];
+    let _ = write!(text, ": {}", escape(found));
+    if let Some(fix) = fix {
+        let _ = write!(text, "\nfix: {fix}");
+    }
+    text
+}
+
+/// Renders one entry of the report: the severity, the check, and the lines of `message` in a third column.
+fn render_entry(check: &str, severity: Severity, message: &str, coloured: bool) -> String {
+    let (word, colour) = match severity {
+        Severity::Ok => ("ok", Colour::Good),
+        Severity::Warning => ("warning", Colour::Waiting),
+        Severity::Fault => ("fault", Colour::Bad),
+    };
+    let mut prefix = format!("{}  {check:<12}  ", paint(&format!("{word:<7}"), colour, coloured));
+
+    let mut text = String::new();
+    for line in message.split('\n') {
+        let _ = writeln!(text, "{}", hang(&prefix, line, width::stdout()));
+        prefix = " ".repeat(columns(&prefix));
+    }
+    text
 }

@@ -15,6 +15,7 @@ use crate::client::connect;
 use crate::client::follow::{LAST_OUTPUT_DELAY, exists, wait_for_removal};
 use crate::error::{CliError, CliResult};
 use crate::options::ReadOptions;
+use crate::output::json::some;
 use crate::output::stdout::write_out;
 use crate::output::table::{Colour, paint, wants_colour};
 use crate::output::width;
@@ -62,7 +63,14 @@ struct Event<'a> {
 
 /// Prints events. With `--follow --vm`, exits when the VM is removed.
 pub async fn events(args: &EventsArgs) -> CliResult {
-    let Some(vm) = args.vm.as_ref().filter(|_| args.follow) else { return print(args).await };
+    match &args.vm {
+        Some(vm) if args.follow => print_until_removed(args, vm).await,
+        _ => print(args).await,
+    }
+}
+
+/// Follows the events of `vm` until it is removed.
+async fn print_until_removed(args: &EventsArgs, vm: &str) -> CliResult {
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let has_existed = exists(&mut client, vm).await;
     let removed = async {
@@ -111,21 +119,24 @@ async fn read(args: &EventsArgs, since: u64, after: &mut u64, last_contact: &mut
     };
     let mut replies = client.events(request).await.map_err(CliError::Rpc)?.into_inner();
     *last_contact = Some(Instant::now());
-    let mut is_any = false;
+
+    let mut has_events = false;
     loop {
         let reply = replies.message().await;
         // Update this even if the stream broke: the reconnect timeout starts now, however old the last event is.
         *last_contact = Some(Instant::now());
         let Some(reply) = reply.map_err(CliError::Rpc)? else { break };
+
         let recent = reply.events.iter().filter(|event| event.at >= since);
         let lines: String = recent.map(|event| line(event, args.options.output.json, wants_colour())).collect();
         *after = reply.until;
-        is_any = is_any || !reply.events.is_empty();
+        has_events |= !reply.events.is_empty();
         if write_out(&lines)?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
     }
-    if !follow && !is_any && (vm.is_some() || node.is_some()) {
+
+    if !follow && !has_events && (vm.is_some() || node.is_some()) {
         eprintln!("no matching events found\nhint: check the name with `blixard vm ls` or `blixard node ls`");
     }
     if *follow { Err(CliError::AgentStopped { path: options.path().to_owned() }) } else { Ok(ExitCode::SUCCESS) }
@@ -134,25 +145,25 @@ async fn read(args: &EventsArgs, since: u64, after: &mut u64, last_contact: &mut
 fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
     let proto::Event { number, index, at, kind, instance, node, reason, vm, person } = event;
     if as_json {
-        let some = |text| Some(text).filter(|text: &&str| !text.is_empty());
-        let instance = some(instance);
-        let vm = some(vm);
-        let node = some(node);
-        let reason = some(reason);
-        let event =
-            Event { number: *number, index: *index, at: *at, kind, instance, vm, node, reason, person: some(person) };
+        let event = Event {
+            number: *number,
+            index: *index,
+            at: *at,
+            kind,
+            instance: some(instance.as_str()),
+            vm: some(vm.as_str()),
+            node: some(node.as_str()),
+            reason: some(reason.as_str()),
+            person: some(person.as_str()),
+        };
         return serde_json::to_string(&event).expect("strings and numbers always serialize") + "\n";
     }
+
     let about = match (&**instance, &**node) {
         ("", "") if vm.is_empty() => "the cluster".to_owned(),
         ("", "") => vm.to_owned(),
         ("", node) => node.to_owned(),
         (instance, node) => format!("{instance} on {node}"),
-    };
-    let colour = match &**kind {
-        "started" | "back" | "armed" | "joined" | "rejoined" | "uncordoned" | "in-sync" => Colour::Good,
-        "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" | "out-of-sync" | "move-failed" => Colour::Bad,
-        _ => Colour::Waiting,
     };
     let description = match (&**person, &**reason) {
         (_, "") => about,
@@ -160,6 +171,12 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         ("", reason) => format!("{about}: {reason}"),
         // An audit entry already names its subject.
         (_, order) => format!("by {order}"),
+    };
+
+    let colour = match &**kind {
+        "started" | "back" | "armed" | "joined" | "rejoined" | "uncordoned" | "in-sync" => Colour::Good,
+        "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" | "out-of-sync" | "move-failed" => Colour::Bad,
+        _ => Colour::Waiting,
     };
     // JSON keeps the released name of this kind.
     let kind = if kind == "head" { "applied" } else { kind.as_str() };

@@ -14,7 +14,7 @@ use blixard_model::command::NodeInfo;
 use blixard_model::limits;
 use blixard_model::manifest::{Manifest, json_error_text, strip_bom};
 use blixard_model::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
-use blixard_proto::api::PlanStep;
+use blixard_proto::api::{Outage, PlanStep};
 use blixard_sys::amounts::count;
 use blixard_sys::input;
 use serde::Deserialize;
@@ -60,23 +60,26 @@ pub fn check_fit(manifest: &Path, hosts: &Path, output: OutputFormat) -> CliResu
     let machines = read_machines(hosts).map_err(CliError::Fit)?;
     let configs = machines.iter().map(|machine| Config::check(&machine.config).map_err(CliError::Config));
     let configs = configs.collect::<Result<Vec<_>, _>>()?;
+
     let first = formation::first_server(&configs).map_err(|why| CliError::Fit(FitError::NoCluster(why)))?;
     for warning in idle_rules::warnings(&manifest, &configs) {
         write_err(&format!("warning: {warning}\n"));
     }
+
     let mut hosts: Vec<_> =
         machines.iter().zip(&configs).map(|(machine, config)| host(machine, config, &manifest)).collect();
     hosts.sort_by_key(|(name, ..)| name != first);
     let summary = format!("{} on {}", count(manifest.vms.len(), "VM"), count(hosts.len(), "host"));
     let waiting = check(hosts, manifest).map_err(CliError::Fit)?;
+
     let verdict = if waiting.is_empty() {
         "and survive the loss of any one"
     } else {
         "but not every loss of a host is survived:"
     };
-    output.print_message(
-        &[format!("{summary} fit, {verdict}")].into_iter().chain(waiting).collect::<Vec<_>>().join("\n  "),
-    )
+    let mut lines = vec![format!("{summary} fit, {verdict}")];
+    lines.extend(waiting);
+    output.print_message(&lines.join("\n  "))
 }
 
 fn read_machines(path: &Path) -> Result<Vec<Machine>, FitError> {
@@ -107,23 +110,19 @@ fn host(machine: &Machine, config: &Config, manifest: &Manifest) -> (NodeName, N
 /// would not make survivable.
 fn check(hosts: Vec<(NodeName, NodeRole, NodeInfo)>, manifest: Manifest) -> Result<Vec<String>, FitError> {
     let mut future = Forecast::of_hosts(hosts).map_err(FitError::Forecast)?;
-    future.apply(manifest).and_then(|_| future.settle()).map_err(FitError::Forecast)?;
+    future.apply(manifest).map_err(FitError::Forecast)?;
+    future.settle().map_err(FitError::Forecast)?;
+    let mut faults = placement_faults(&future);
+
     let state = future.state();
-    let steps = forecast::plan(&State::default(), &future).steps;
-    let down = steps.into_iter().filter(|step| step.action == PlanStep::DOWN);
-    let mut faults: Vec<_> = down.map(|step| format!("{}: {}", step.instance, step.why)).collect();
-    let lacks_standby = state.instances().keys().filter(|id| {
-        state.volumes_on(id).is_some()
-            && state.standby(id).is_none()
-            && state.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated())
-    });
-    faults.extend(lacks_standby.map(|id| format!("{id}: no host can be the standby of its volumes")));
-    let mut waiting = Vec::new();
     let nodes = Vec::from_iter(desired_servers(state, &Membership::default(), |_| false).voting);
     let voters = Voters { nodes, lagging: Vec::new() };
-    for loss in survival::check(state, &voters, future.now().into(), Unknowns::as_of(state)).losses {
+    let losses = survival::check(state, &voters, future.now().into(), Unknowns::as_of(state)).losses;
+
+    let mut waiting = Vec::new();
+    for loss in losses {
         let (stranded, others) = loss.outages.split_at(loss.stranded.len());
-        let line = |outage: &blixard_proto::api::Outage| format!("losing {}: {}", loss.node, outage.cause);
+        let line = |outage: &Outage| format!("losing {}: {}", loss.node, outage.cause);
         faults.extend(stranded.iter().map(line));
         if loss.ends_quorum {
             waiting.push(loss.line());
@@ -131,5 +130,27 @@ fn check(hosts: Vec<(NodeName, NodeRole, NodeInfo)>, manifest: Manifest) -> Resu
             waiting.extend(others.iter().map(line));
         }
     }
+
     if faults.is_empty() { Ok(waiting) } else { Err(FitError::Short(faults)) }
+}
+
+/// Returns a line for each instance and each standby that finds no host although all hosts are up.
+fn placement_faults(future: &Forecast) -> Vec<String> {
+    let mut faults = Vec::new();
+    for step in forecast::plan(&State::default(), future).steps {
+        if step.action == PlanStep::DOWN {
+            faults.push(format!("{}: {}", step.instance, step.why));
+        }
+    }
+
+    let state = future.state();
+    for id in state.instances().keys() {
+        let lacks_standby = state.volumes_on(id).is_some()
+            && state.standby(id).is_none()
+            && state.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated());
+        if lacks_standby {
+            faults.push(format!("{id}: no host can be the standby of its volumes"));
+        }
+    }
+    faults
 }

@@ -79,6 +79,7 @@ enum LogUpdate {
 }
 
 /// The hosts that may have lines of a VM.
+#[derive(Default)]
 struct Locations {
     /// The current and former instances on each host, as far as the retained events show.
     hosts: BTreeMap<String, BTreeSet<String>>,
@@ -102,15 +103,18 @@ pub async fn logs(args: &LogsArgs) -> CliResult {
     let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
     let Locations { hosts, last_event, is_removed } = locations(&mut client, &args.vm).await?;
     let is_followed = args.follow && !is_removed;
-    let (updates, receiver) = mpsc::channel(64);
-    let newest = args.lines.or_else(|| args.since.is_none().then_some(DEFAULT_LINES));
+
+    let newest = if args.since.is_some() { args.lines } else { Some(args.lines.unwrap_or(DEFAULT_LINES)) };
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let since = args.since.map_or(0, |time| micros(now.saturating_sub(time)));
+
+    let (updates, receiver) = mpsc::channel(64);
     let mut reader =
         LogReader { client, follow: is_followed, newest, locations: BTreeMap::new(), updates, tasks: JoinSet::new() };
     for (host, instances) in hosts {
         reader.begin(host, &instances, since, newest);
     }
+
     let code = if is_followed {
         follow(reader, receiver, args, last_event).await
     } else {
@@ -129,33 +133,39 @@ fn micros(time: Duration) -> u64 {
 /// Finds the hosts that may have lines of a VM.
 /// Uses stale reads, because logs are needed most when there is no quorum.
 async fn locations(client: &mut Client, vm: &str) -> Result<Locations, CliError> {
-    let mut places: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let mut note = |host: String, instance: String| {
-        if !host.is_empty() && !instance.is_empty() {
-            places.entry(host).or_default().insert(instance);
-        }
-    };
     let freshness = proto::Freshness::Stale.into();
+    let mut locations = Locations::default();
+
     let request = proto::EventsRequest { vm: vm.to_owned(), freshness, ..proto::EventsRequest::default() };
     let mut events = client.events(request).await.map_err(CliError::Rpc)?.into_inner();
-    let mut last = 0;
     while let Some(reply) = events.message().await.map_err(CliError::Rpc)? {
-        last = reply.until;
-        reply.events.into_iter().for_each(|event| note(event.node, event.instance));
-    }
-    // The placement event of a long-running instance may have been discarded.
-    let request = proto::ExplainRequest { vm: vm.to_owned(), freshness };
-    let explained = client.explain(request).await.map(|reply| reply.into_inner().instances);
-    let is_removed = explained.as_ref().is_err_and(|status| status.code() == tonic::Code::NotFound);
-    match explained {
-        Ok(instances) => {
-            instances.into_iter().filter_map(|explained| explained.instance).for_each(|it| note(it.node, it.name));
+        locations.last_event = reply.until;
+        for event in reply.events {
+            locations.add(event.node, event.instance);
         }
-        // A VM that was removed may have left lines.
-        Err(_) if !places.is_empty() => {}
-        Err(status) => return Err(CliError::Rpc(status)),
     }
-    Ok(Locations { hosts: places, last_event: last, is_removed })
+
+    // The placement event of a long-running instance may have been discarded, so add the current placements.
+    match client.explain(proto::ExplainRequest { vm: vm.to_owned(), freshness }).await {
+        Ok(reply) => {
+            for instance in reply.into_inner().instances.into_iter().filter_map(|explained| explained.instance) {
+                locations.add(instance.node, instance.name);
+            }
+        }
+        Err(status) if locations.hosts.is_empty() => return Err(CliError::Rpc(status)),
+        // A VM that was removed may have left lines on the hosts that its events name.
+        Err(status) => locations.is_removed = status.code() == tonic::Code::NotFound,
+    }
+    Ok(locations)
+}
+
+impl Locations {
+    /// Records that `instance` runs or has run on `host`. Does nothing if either name is empty.
+    fn add(&mut self, host: String, instance: String) {
+        if !host.is_empty() && !instance.is_empty() {
+            self.hosts.entry(host).or_default().insert(instance);
+        }
+    }
 }
 
 impl LogReader {
@@ -251,12 +261,14 @@ async fn follow(
     last: u64,
 ) -> CliResult {
     reader.tasks.spawn(watch_placements(reader.client.clone(), args.vm.clone(), last, reader.updates.clone()));
+
     let mut waiting = Vec::new();
     let mut due = tokio::time::interval(SORT_WINDOW);
-    let mut surplus = reader.newest;
+    let mut first_batch_limit = reader.newest;
     let mut removed = std::pin::pin!(wait_for_removal(reader.client.clone(), &args.vm, true));
     // Set once the VM is removed: the time at which the last lines arrived.
     let mut quiet_since = None;
+
     loop {
         tokio::select! {
             removed = &mut removed, if quiet_since.is_none() => quiet_since = Some(removed.map(|()| Instant::now())?),
@@ -270,12 +282,7 @@ async fn follow(
                 LogUpdate::Placed { host, instance, at } => reader.begin(host, &BTreeSet::from([instance]), at, None),
             },
             _ = due.tick() => {
-                waiting.sort_by_key(|line: &HostLine| line.at);
-                // Each host has sent the full number of old lines, so trim the merged result.
-                let newest = surplus.take_if(|_| !waiting.is_empty()).map_or(waiting.len(), |newest| newest as usize);
-                let text: String =
-                    waiting[waiting.len().saturating_sub(newest)..].iter().map(|line: &HostLine| line.show(args.json)).collect();
-                waiting.clear();
+                let text = render_batch(std::mem::take(&mut waiting), &mut first_batch_limit, args.json);
                 if write_out(&text)? == ControlFlow::Break(()) {
                     return Ok(ExitCode::SUCCESS);
                 }
@@ -286,6 +293,19 @@ async fn follow(
             }
         }
     }
+}
+
+/// Renders lines in time order. The first batch that has any lines uses up `limit`, and is cut to that many.
+fn render_batch(mut lines: Vec<HostLine>, limit: &mut Option<u32>, as_json: bool) -> String {
+    lines.sort_by_key(|line| line.at);
+
+    // Each host has sent the full number of old lines, so trim the merged result.
+    if !lines.is_empty()
+        && let Some(newest) = limit.take()
+    {
+        lines.drain(..lines.len().saturating_sub(newest as usize));
+    }
+    lines.iter().map(|line| line.show(as_json)).collect()
 }
 
 /// Reports new placements of the VM's instances.

@@ -66,33 +66,44 @@ Examples:
 
 pub async fn run(command: ManifestCommand) -> CliResult {
     match command {
-        ManifestCommand::Ls { options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let request = proto::ListManifestsRequest { freshness: options.freshness().into(), rollback: None };
-            let reply = client.list_manifests(request).await.map_err(CliError::Rpc)?.into_inner();
-            print(&if options.output.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
-        }
-        ManifestCommand::Accept { node, confirm, options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let request = proto::AcceptManifestRequest { node: node.unwrap_or_default() };
-            let operation = Operation::AcceptManifest(request.clone());
-            if confirm.confirm(&mut client, "accept the manifest", operation, options.output).await?.is_none() {
-                return Ok(ExitCode::SUCCESS);
-            }
-            let reply = client.accept_manifest(request).await.map_err(CliError::Rpc)?;
-            print_applied(&mut client, options.output, reply.get_ref()).await
-        }
-        ManifestCommand::Rollback { confirm, options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let request = proto::RollBackManifestRequest { from: requester() };
-            let operation = Operation::RollBackManifest(request.clone());
-            if confirm.confirm(&mut client, "roll back the manifest", operation, options.output).await?.is_none() {
-                return Ok(ExitCode::SUCCESS);
-            }
-            let reply = client.roll_back_manifest(request).await.map_err(CliError::Rpc)?;
-            print_applied(&mut client, options.output, reply.get_ref()).await
-        }
+        ManifestCommand::Ls { options } => list(&options).await,
+        ManifestCommand::Accept { node, confirm, options } => accept(&options, confirm, node).await,
+        ManifestCommand::Rollback { confirm, options } => roll_back(&options, confirm).await,
     }
+}
+
+/// Prints the applied and the pending manifests.
+async fn list(options: &ReadOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ListManifestsRequest { freshness: options.freshness().into(), rollback: None };
+    let reply = client.list_manifests(request).await.map_err(CliError::Rpc)?.into_inner();
+    print(&if options.output.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
+}
+
+/// Applies the pending manifest that `node` has offered, or the only pending manifest.
+async fn accept(options: &WriteOptions, confirm: ConfirmOptions, node: Option<String>) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::AcceptManifestRequest { node: node.unwrap_or_default() };
+    let operation = Operation::AcceptManifest(request.clone());
+    if confirm.confirm(&mut client, "accept the manifest", operation, options.output).await?.is_none() {
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let reply = client.accept_manifest(request).await.map_err(CliError::Rpc)?;
+    print_applied(&mut client, options.output, reply.get_ref()).await
+}
+
+/// Makes the previous manifest current again.
+async fn roll_back(options: &WriteOptions, confirm: ConfirmOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::RollBackManifestRequest { from: requester() };
+    let operation = Operation::RollBackManifest(request.clone());
+    if confirm.confirm(&mut client, "roll back the manifest", operation, options.output).await?.is_none() {
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let reply = client.roll_back_manifest(request).await.map_err(CliError::Rpc)?;
+    print_applied(&mut client, options.output, reply.get_ref()).await
 }
 
 pub async fn apply(options: &WriteOptions, confirm: ConfirmOptions, file: &Path) -> CliResult {

@@ -296,7 +296,8 @@ async fn remove(args: &RemoveArgs) -> CliResult {
     if !wait.waits() {
         return options.output.print_message(&format!("{name} is being removed"));
     }
-    // The first status may precede the removal.
+
+    // The first status may precede the removal, so a cancellation counts only once the host was seen leaving.
     let was_leaving = Cell::new(false);
     let progress = |status: &proto::StatusReply| {
         let Some(member) = status.nodes.iter().find(|member| member.id == node) else { return WaitState::Done };
@@ -306,6 +307,7 @@ async fn remove(args: &RemoveArgs) -> CliResult {
                  hint: see `blixard status`, and remove it again once that VM is protected"
             ));
         }
+
         let copies: Vec<_> = drain::copies_on(name, status).map(|instance| instance.name.as_str()).collect();
         WaitState::Pending(match remaining_workloads(member, status) {
             Some(remaining) => remaining,

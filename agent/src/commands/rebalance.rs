@@ -37,6 +37,7 @@ pub struct RebalanceArgs {
 pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
     let RebalanceArgs { max_moves, reserved_only, wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+
     let usage = if *reserved_only { Vec::new() } else { top::cpu_millis(&mut client).await? };
     let request = proto::PlanRebalanceRequest {
         max_moves: *max_moves,
@@ -49,6 +50,7 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
     if !confirm.confirm_plan(WHAT, &plan(&moves), options.output).await? {
         return Ok(ExitCode::SUCCESS);
     }
+
     let mut completed = 0;
     let count = moves.len();
     for (number, proto::ProposedMove { instance, from, to, live, .. }) in (1..).zip(moves) {
@@ -58,23 +60,26 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
             options.output.print_progress(&has_left)?;
             continue;
         }
-        // The user has not agreed to restart a guest that the plan migrates.
+
+        // The user has not agreed to restart a guest that the plan migrates, so the move must not fall back to that.
         let live = if live { proto::Live::Always } else { proto::Live::Never }.into();
         let request = proto::MoveRequest { instance, to, live, is_rebalancing: true, ..<_>::default() };
         prefetch_runner(&mut client, &found, &request.to).await?;
-        // A move may need the room that the previous one frees.
+
+        // A move may need the capacity that the previous one frees, so --no-wait applies only to the last.
         if number == count && !wait.waits() {
             return begin_move(client, &request, options).await;
         }
         match move_and_wait(client.clone(), request, options).await {
             Ok(_) => completed += 1,
-            // Another move was faster.
+            // Another move of this instance was faster, so it is skipped.
             Err(error) if matches!(error.refusal_code(), Some("move-not-placed" | "move-to-same-node")) => {
                 options.output.print_progress(&has_left)?;
             }
             Err(error) => return Err(error),
         }
     }
+
     options.output.print_message(&format!("moved {}", blixard_sys::amounts::count(completed, "instance")))
 }
 

@@ -44,6 +44,7 @@ pub async fn shutdown(args: &ShutdownArgs) -> CliResult {
         client.shut_down_cluster(request).await.map_err(CliError::Rpc)?;
         return options.output.print_message("the shutdown is cancelled");
     }
+
     let status = read_status(&mut client, proto::Freshness::Linearizable).await?;
     if !status.cluster.as_ref().is_some_and(|cluster| cluster.confirmed) {
         return Err(CliError::Rpc(tonic::Status::unavailable(
@@ -54,6 +55,7 @@ pub async fn shutdown(args: &ShutdownArgs) -> CliResult {
     if !confirm.confirm_plan(WHAT, &plan(&status), options.output).await? {
         return Ok(ExitCode::SUCCESS);
     }
+
     client.shut_down_cluster(request).await.map_err(CliError::Rpc)?;
     if !wait.waits() {
         return options.output.print_message("the cluster is shutting down");
@@ -87,16 +89,24 @@ fn placed(status: &proto::StatusReply) -> impl Iterator<Item = &proto::Instance>
 
 /// Returns what has gone wrong between the status `before` the shutdown and the one at the power-off.
 fn failures(before: &proto::StatusReply, status: &proto::StatusReply) -> Vec<String> {
-    let kills: BTreeMap<_, _> = placed(before).map(|instance| (&instance.name, instance.fence_kills)).collect();
-    let was_killed = |one: &&proto::Instance| kills.get(&one.name).is_some_and(|kills| one.fence_kills > *kills);
-    let was_alive = |node: &&proto::Node| before.nodes.iter().any(|known| known.name == node.name && known.alive);
-    let running = placed(status).map(|one| format!("{} on {} has not stopped", one.name, one.node));
-    let killed = status.instances.iter().filter(was_killed).map(|one| format!("{} was lost with its host", one.name));
-    let unreachable = status.nodes.iter().filter(|node| !node.alive).filter(was_alive);
-    running
-        .chain(killed)
-        .chain(unreachable.map(|node| format!("{} is unreachable and may stay on", node.name)))
-        .collect()
+    let mut failures = Vec::new();
+    for instance in placed(status) {
+        failures.push(format!("{} on {} has not stopped", instance.name, instance.node));
+    }
+
+    let kills_before: BTreeMap<_, _> = placed(before).map(|instance| (&instance.name, instance.fence_kills)).collect();
+    for instance in &status.instances {
+        if kills_before.get(&instance.name).is_some_and(|kills| instance.fence_kills > *kills) {
+            failures.push(format!("{} was lost with its host", instance.name));
+        }
+    }
+
+    for node in &status.nodes {
+        if !node.alive && before.nodes.iter().any(|earlier| earlier.name == node.name && earlier.alive) {
+            failures.push(format!("{} is unreachable and may stay on", node.name));
+        }
+    }
+    failures
 }
 
 fn progress(before: &proto::StatusReply, status: &proto::StatusReply) -> WaitState {

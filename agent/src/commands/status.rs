@@ -19,12 +19,14 @@ pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliRe
     let as_json = options.output.json;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::StatusRequest { freshness: options.freshness().into() };
+
     if !watch {
         let reply = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
         let code = exit_code(&reply);
         print(&status_text(reply, as_json, layout))?;
         return Ok(code);
     }
+
     let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
     let mut gone = std::pin::pin!(stdout_closed());
     let mut code = ExitCode::SUCCESS;

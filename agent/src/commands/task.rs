@@ -3,6 +3,7 @@
 mod output;
 mod wait;
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -154,15 +155,20 @@ impl TaskArgs {
     }
 }
 
-pub async fn run(command: TaskCommand) -> CliResult {
-    let socket = match &command {
-        TaskCommand::Run { options, .. } => options.path().to_owned(),
-        TaskCommand::Ls { options, .. } | TaskCommand::Show { options, .. } => options.path().to_owned(),
-        TaskCommand::Logs(one) | TaskCommand::Wait { one, .. } | TaskCommand::Cancel(one) | TaskCommand::Rm(one) => {
-            one.options.path().to_owned()
+impl TaskCommand {
+    /// Returns the path of the agent's socket.
+    fn socket(&self) -> &Path {
+        match self {
+            Self::Run { options, .. } => options.path(),
+            Self::Ls { options, .. } | Self::Show { options, .. } => options.path(),
+            Self::Logs(one) | Self::Wait { one, .. } | Self::Cancel(one) | Self::Rm(one) => one.options.path(),
         }
-    };
-    let mut client = connect(&socket).await.map_err(CliError::Connect)?;
+    }
+}
+
+pub async fn run(command: TaskCommand) -> CliResult {
+    let mut client = connect(command.socket()).await.map_err(CliError::Connect)?;
+
     match command {
         TaskCommand::Run { name, task, wait, options: WriteOptions { output, .. } } => {
             let request = task.request(name.map(String::from).unwrap_or_default(), None);

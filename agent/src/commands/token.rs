@@ -59,25 +59,34 @@ Examples:
 
 pub async fn run(command: TokenCommand) -> CliResult {
     match command {
-        TokenCommand::Create { ttl, role, options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-            let request =
-                proto::CreateTokenRequest { ttl_ms, role: role.map_or_else(String::new, |role| role.to_string()) };
-            let reply = client.create_token(request).await.map_err(CliError::Rpc)?.into_inner();
-            options.output.print_result(&reply.token, || serde_json::json!({ "token": reply.token }))
-        }
-        TokenCommand::Ls { options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let request = proto::ListTokensRequest { freshness: options.freshness().into() };
-            let reply = client.list_tokens(request).await.map_err(CliError::Rpc)?.into_inner();
-            print(&if options.output.json { json::tokens(reply.tokens) } else { text::tokens(&reply, current_style()) })
-        }
-        TokenCommand::Revoke { id, options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let request = proto::RevokeTokenRequest { id: id.to_string() };
-            client.revoke_token(request).await.map_err(CliError::Rpc)?;
-            options.output.print_message(&format!("{id} is revoked: no host can join with it"))
-        }
+        TokenCommand::Create { ttl, role, options } => create(ttl, role, &options).await,
+        TokenCommand::Ls { options } => list(&options).await,
+        TokenCommand::Revoke { id, options } => revoke(id, &options).await,
     }
+}
+
+/// Creates a join token, and prints it.
+async fn create(ttl: Duration, role: Option<NodeRole>, options: &WriteOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::CreateTokenRequest {
+        ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        role: role.map_or_else(String::new, |role| role.to_string()),
+    };
+    let reply = client.create_token(request).await.map_err(CliError::Rpc)?.into_inner();
+    options.output.print_result(&reply.token, || serde_json::json!({ "token": reply.token }))
+}
+
+/// Prints the join tokens, and the hosts that have used them.
+async fn list(options: &ReadOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ListTokensRequest { freshness: options.freshness().into() };
+    let reply = client.list_tokens(request).await.map_err(CliError::Rpc)?.into_inner();
+    print(&if options.output.json { json::tokens(reply.tokens) } else { text::tokens(&reply, current_style()) })
+}
+
+/// Revokes a join token.
+async fn revoke(id: TokenId, options: &WriteOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    client.revoke_token(proto::RevokeTokenRequest { id: id.to_string() }).await.map_err(CliError::Rpc)?;
+    options.output.print_message(&format!("{id} is revoked: no host can join with it"))
 }

@@ -138,10 +138,12 @@ impl From<&proto::UsageSample> for Recorded {
 pub async fn top(args: &TopArgs) -> CliResult {
     let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
     let is_continuous = !args.once && !args.json && std::io::stdout().is_terminal();
+
     let mut before = sample(&mut client).await?;
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let now = sample(&mut client).await?;
+
         let (mut hosts, mut vms) = usage_between(&before, &now);
         let recorded = recorded(&client, &now).await;
         for row in hosts.iter_mut().chain(&mut vms) {
@@ -151,6 +153,7 @@ pub async fn top(args: &TopArgs) -> CliResult {
         }
         hosts.sort_by(|a, b| args.sort.compare(a, b));
         vms.sort_by(|a, b| args.sort.compare(a, b));
+
         if args.json {
             return print(&(serde_json::json!({ "hosts": hosts, "vms": vms }).to_string() + "\n"));
         }
@@ -207,93 +210,139 @@ async fn recorded(client: &Client, sample: &Sample) -> BTreeMap<String, Vec<prot
 fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>) {
     let mut hosts = Vec::new();
     let mut vms = Vec::new();
-    for (node, reply) in now {
-        let name = node.clone();
-        let reply = match reply {
-            Ok(reply) => reply,
-            Err(why) => {
-                hosts.push(UsageRow { name, why: Some(why.clone()), ..UsageRow::default() });
-                continue;
+    for (host, reply) in now {
+        match reply {
+            Ok(reply) => {
+                let baseline = Baseline::find(before, host, reply);
+                hosts.push(host_usage(host, reply, baseline));
+                vms.extend(reply.instances.iter().map(|instance| instance_usage(host, instance, baseline)));
             }
-        };
-        let earlier = before.get(node).and_then(|earlier| earlier.as_ref().ok());
-        // A host's counters reset if it rebooted between the samples.
-        let time = earlier.and_then(|earlier| reply.at_ns.checked_sub(earlier.at_ns)).filter(|time| *time > 0);
-        #[expect(clippy::cast_precision_loss, reason = "CPU usage does not need full precision")]
-        let cpus = |before: u64, now: u64| Some(now.checked_sub(before)? as f64 / time? as f64);
-        let rate = |before: u64, now: u64| {
-            u64::try_from(u128::from(now.checked_sub(before)?) * 1_000_000_000 / u128::from(time?)).ok()
-        };
-        hosts.push(UsageRow {
-            name,
-            node: None,
-            cpus: earlier.and_then(|earlier| cpus(earlier.busy_ns, reply.busy_ns)),
-            memory_bytes: Some(reply.memory_bytes.saturating_sub(reply.free_memory_bytes)),
-            disk_bytes: Some(reply.disk_bytes.saturating_sub(reply.free_disk_bytes)),
-            received_bytes_per_second: earlier.and_then(|earlier| rate(earlier.received_bytes, reply.received_bytes)),
-            sent_bytes_per_second: earlier.and_then(|earlier| rate(earlier.sent_bytes, reply.sent_bytes)),
-            total: Some(Total {
-                cpus: reply.cpus,
-                memory_bytes: reply.memory_bytes,
-                disk_bytes: reply.disk_bytes,
-                free_disk_bytes: reply.free_disk_bytes,
-            }),
-            recorded: Recorded::default(),
-            why: None,
-        });
-        for vm in &reply.instances {
-            let earlier =
-                earlier.and_then(|earlier| earlier.instances.iter().find(|earlier| earlier.instance == vm.instance));
-            vms.push(UsageRow {
-                name: vm.instance.clone(),
-                node: Some(node.clone()),
-                cpus: earlier.and_then(|earlier| cpus(earlier.processor_ns?, vm.processor_ns?)),
-                memory_bytes: vm.memory_bytes,
-                disk_bytes: vm.disk_bytes,
-                received_bytes_per_second: earlier
-                    .and_then(|earlier| rate(earlier.received_bytes?, vm.received_bytes?)),
-                sent_bytes_per_second: earlier.and_then(|earlier| rate(earlier.sent_bytes?, vm.sent_bytes?)),
-                ..UsageRow::default()
-            });
+            Err(why) => hosts.push(UsageRow { name: host.clone(), why: Some(why.clone()), ..UsageRow::default() }),
         }
     }
-    let busiest = |a: &UsageRow, b: &UsageRow| SortKey::Cpu.compare(a, b);
-    hosts.sort_by(busiest);
-    vms.sort_by(busiest);
+
+    hosts.sort_by(|a, b| SortKey::Cpu.compare(a, b));
+    vms.sort_by(|a, b| SortKey::Cpu.compare(a, b));
     (hosts, vms)
 }
 
+/// A host's previous response, which is needed to turn its counters into rates.
+#[derive(Clone, Copy)]
+struct Baseline<'a> {
+    reply: &'a proto::MeasureHostReply,
+    /// The time from that response to the current one. It is never zero.
+    elapsed_ns: u64,
+}
+
+impl<'a> Baseline<'a> {
+    /// Returns the response of `host` in `before`, if that can be compared with its current response.
+    fn find(before: &'a Sample, host: &str, current: &proto::MeasureHostReply) -> Option<Self> {
+        let reply = before.get(host)?.as_ref().ok()?;
+        // A reboot between the samples resets the host's clock and its counters, so they give no rates.
+        if current.at_ns <= reply.at_ns {
+            return None;
+        }
+        Some(Self { reply, elapsed_ns: current.at_ns - reply.at_ns })
+    }
+
+    /// Returns the average number of CPUs in use between two readings of CPU time.
+    #[expect(clippy::cast_precision_loss, reason = "CPU usage does not need full precision")]
+    fn cpus(self, before_ns: Option<u64>, now_ns: Option<u64>) -> Option<f64> {
+        let used_ns = now_ns?.checked_sub(before_ns?)?;
+        Some(used_ns as f64 / self.elapsed_ns as f64)
+    }
+
+    /// Returns the increase per second between two readings of a counter.
+    fn per_second(self, before: Option<u64>, now: Option<u64>) -> Option<u64> {
+        let increase = now?.checked_sub(before?)?;
+        u64::try_from(u128::from(increase) * 1_000_000_000 / u128::from(self.elapsed_ns)).ok()
+    }
+}
+
+/// Returns the usage of a host. Without a baseline, it has no rates.
+fn host_usage(host: &str, now: &proto::MeasureHostReply, baseline: Option<Baseline<'_>>) -> UsageRow {
+    let mut row = UsageRow {
+        name: host.to_owned(),
+        memory_bytes: Some(now.memory_bytes.saturating_sub(now.free_memory_bytes)),
+        disk_bytes: Some(now.disk_bytes.saturating_sub(now.free_disk_bytes)),
+        total: Some(Total {
+            cpus: now.cpus,
+            memory_bytes: now.memory_bytes,
+            disk_bytes: now.disk_bytes,
+            free_disk_bytes: now.free_disk_bytes,
+        }),
+        ..UsageRow::default()
+    };
+
+    if let Some(baseline) = baseline {
+        let before = baseline.reply;
+        row.cpus = baseline.cpus(Some(before.busy_ns), Some(now.busy_ns));
+        row.received_bytes_per_second = baseline.per_second(Some(before.received_bytes), Some(now.received_bytes));
+        row.sent_bytes_per_second = baseline.per_second(Some(before.sent_bytes), Some(now.sent_bytes));
+    }
+    row
+}
+
+/// Returns the usage of an instance on `host`. It has rates only if the baseline includes the instance.
+fn instance_usage(host: &str, now: &proto::InstanceUse, baseline: Option<Baseline<'_>>) -> UsageRow {
+    let mut row = UsageRow {
+        name: now.instance.clone(),
+        node: Some(host.to_owned()),
+        memory_bytes: now.memory_bytes,
+        disk_bytes: now.disk_bytes,
+        ..UsageRow::default()
+    };
+
+    if let Some(baseline) = baseline
+        && let Some(before) = baseline.reply.instances.iter().find(|before| before.instance == now.instance)
+    {
+        row.cpus = baseline.cpus(before.processor_ns, now.processor_ns);
+        row.received_bytes_per_second = baseline.per_second(before.received_bytes, now.received_bytes);
+        row.sent_bytes_per_second = baseline.per_second(before.sent_bytes, now.sent_bytes);
+    }
+    row
+}
+
+/// Renders the table of the hosts, why any of them has no usage, and the table of the instances.
 fn tables(hosts: &[UsageRow], vms: &[UsageRow], coloured: bool) -> String {
-    let host = |usage: &UsageRow| -> Vec<Cell> {
-        let mut row = vec![usage.name.as_str().into()];
-        row.extend(match &usage.total {
-            None => [Cell::new("-", Colour::Bad), "-".into(), "-".into()],
-            Some(total) => [
-                format!("{} of {}", decimal(usage.cpus), total.cpus).into(),
-                format!("{} of {}", size(usage.memory_bytes), size(Some(total.memory_bytes))).into(),
-                format!("{} of {}", size(usage.disk_bytes), size(Some(total.disk_bytes))).into(),
-            ],
-        });
-        row.into_iter().chain(rates(usage)).collect()
-    };
-    let vm = |usage: &UsageRow| -> Vec<Cell> {
-        let host = usage.node.clone().unwrap_or_default();
-        let own = [usage.name.clone(), host, decimal(usage.cpus), size(usage.memory_bytes), size(usage.disk_bytes)];
-        own.into_iter().map(Cell::from).chain(rates(usage)).collect()
-    };
-    let table = |names: &[&'static str], rows| {
-        let header = [names, &["CPUS", "MEMORY", "DISK", "RECEIVED", "SENT", "READ", "WRITE", "IOPS"]].concat();
-        let mut table = Table { header, rows };
-        table.fit(width::stdout(), &["DISK"]);
-        table.render(coloured)
-    };
-    let mut text = table(&["NODE"], hosts.iter().map(host).collect());
+    let mut text = usage_table(&["NODE"], hosts.iter().map(host_cells).collect(), coloured);
     for usage in hosts {
         if let Some(why) = &usage.why {
             let _ = writeln!(text, "{}", fold(&escape(&format!("{}: {why}", usage.name)), width::stdout()));
         }
     }
-    text + "\n" + &table(&["VM", "NODE"], vms.iter().map(vm).collect())
+
+    text + "\n" + &usage_table(&["VM", "NODE"], vms.iter().map(instance_cells).collect(), coloured)
+}
+
+/// Renders a table that has the columns `names`, followed by those of the usage.
+fn usage_table(names: &[&'static str], rows: Vec<Vec<Cell>>, coloured: bool) -> String {
+    let header = [names, &["CPUS", "MEMORY", "DISK", "RECEIVED", "SENT", "READ", "WRITE", "IOPS"]].concat();
+    let mut table = Table { header, rows };
+    table.fit(width::stdout(), &["DISK"]);
+    table.render(coloured)
+}
+
+/// Returns a host's row, which shows its usage next to its totals.
+fn host_cells(usage: &UsageRow) -> Vec<Cell> {
+    let mut row = vec![Cell::from(usage.name.as_str())];
+    row.extend(match &usage.total {
+        None => [Cell::new("-", Colour::Bad), "-".into(), "-".into()],
+        Some(total) => [
+            format!("{} of {}", decimal(usage.cpus), total.cpus).into(),
+            format!("{} of {}", size(usage.memory_bytes), size(Some(total.memory_bytes))).into(),
+            format!("{} of {}", size(usage.disk_bytes), size(Some(total.disk_bytes))).into(),
+        ],
+    });
+    row.extend(rates(usage));
+    row
+}
+
+/// Returns an instance's row.
+fn instance_cells(usage: &UsageRow) -> Vec<Cell> {
+    let host = usage.node.clone().unwrap_or_default();
+    let own = [usage.name.clone(), host, decimal(usage.cpus), size(usage.memory_bytes), size(usage.disk_bytes)];
+    own.into_iter().map(Cell::from).chain(rates(usage)).collect()
 }
 
 fn rates(usage: &UsageRow) -> [Cell; 5] {

@@ -148,6 +148,7 @@ async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Wor
         () = interrupted() => Ok(ExitCode::from(INTERRUPTED)),
     };
     copy.end().await;
+
     let has_status = |status: u8| result.as_ref().is_ok_and(|own| *own == ExitCode::from(status));
     match copy.job.state() {
         Some(JobState::Failed) => {}
@@ -158,7 +159,8 @@ async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Wor
         }
         _ => return result,
     }
-    // The log of an unready copy has been shown.
+
+    // If the copy is running but unready, its log was already printed with the verdict.
     if !copy.status.is_running {
         print_lines(copy.status.log.iter().map(|line| format!("  {line}")));
     }
@@ -174,6 +176,7 @@ async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Wor
 async fn work_in(copy: &mut TrialJob<'_>, socket: &Path, work: Work<'_>) -> CliResult {
     let mut announcer = Announcer::default();
     wait_until(copy, &mut announcer, |status| status.is_running).await;
+
     let login = CopyLogin { job: copy.reference(), private_key: copy.private_key.clone() };
     let program = match work {
         Work::Shell(session, arguments) if copy.status.has_network && login.private_key.is_some() => {
@@ -189,6 +192,7 @@ async fn work_in(copy: &mut TrialJob<'_>, socket: &Path, work: Work<'_>) -> CliR
                 .to_owned(),
         ));
     }
+
     if program.is_some() {
         wait_until(copy, &mut announcer, |status| status.has_ssh || has_verdict(status)).await;
         let began = Instant::now();
@@ -197,7 +201,7 @@ async fn work_in(copy: &mut TrialJob<'_>, socket: &Path, work: Work<'_>) -> CliR
         })
         .await;
     } else if !io::stdin().is_terminal() {
-        // Piped input is for the booted guest.
+        // Piped input is meant for the booted guest, so wait for the boot before sending it.
         wait_until(copy, &mut announcer, has_verdict).await;
     }
     if copy.job.is_finished() {
@@ -206,6 +210,7 @@ async fn work_in(copy: &mut TrialJob<'_>, socket: &Path, work: Work<'_>) -> CliR
     if program.is_some() && !has_verdict(&copy.status) {
         print_lines([format!("the copy is not ready yet: {}", copy.status.reason)]);
     }
+
     let mut client = connect(socket).await.map_err(CliError::Connect)?;
     let mut session = pin!(async {
         match program {

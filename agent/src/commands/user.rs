@@ -108,6 +108,7 @@ pub async fn run(command: UserCommand) -> CliResult {
 async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) -> CliResult {
     let vms = vm_limit(role, &vms)?;
     let is_limited = !vms.is_empty();
+
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let status = read_status(&mut client, proto::Freshness::Linearizable).await?;
     let cluster = status.cluster.unwrap_or_default().authority.parse();
@@ -126,16 +127,22 @@ async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) ->
     written.map_err(|source| CliError::WriteIdentity { path: path.clone(), source })?;
 
     let expires = now() + ttl.as_secs() * 1000;
-    let user = Some(proto::User { name: name.to_string(), role: role.to_string(), expires, vms: vms.clone() });
-    let request = proto::AddUserRequest {
-        // An older agent would ignore the limit in `user`. It refuses a request without that field.
-        limited_user: user.clone().filter(|_| is_limited),
-        user: user.filter(|_| !is_limited),
+    let user = proto::User { name: name.to_string(), role: role.to_string(), expires, vms: vms.clone() };
+    let mut request = proto::AddUserRequest {
+        user: None,
+        limited_user: None,
         certificate: certificate.to_string(),
         password: password_hash(&password).to_string(),
     };
+    // An older agent would ignore a limit in `user`. With `limited_user` instead, it refuses the request.
+    if is_limited {
+        request.limited_user = Some(user);
+    } else {
+        request.user = Some(user);
+    }
+
     if let Err(refusal) = client.add_user(request).await {
-        // After any other error, the user may have been added.
+        // After any other error, the user may have been added, so the file with their secrets is kept.
         if matches!(
             refusal.code(),
             Code::InvalidArgument | Code::FailedPrecondition | Code::PermissionDenied | Code::Unimplemented
@@ -148,6 +155,7 @@ async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) ->
         }
         return Err(CliError::Rpc(refusal));
     }
+
     let file = path.display().to_string();
     let limit = if is_limited { format!(" of {}", vms.join(", ")) } else { String::new() };
     let text = format!(

@@ -42,17 +42,21 @@ pub async fn vnc(args: &VncArgs) -> CliResult {
     let agent = args.options.path();
     let mut client = connect(agent).await.map_err(CliError::Connect)?;
     let instance = only_instance(&mut client, &args.name).await?.name;
-    // A viewer could not show why the console is unavailable.
+
+    // A viewer could not show why the console is unavailable, so open it once here to report any error.
     drop(open(agent, &instance).await?);
+
     let path = args.listen.clone().unwrap_or_else(|| format!("./{instance}.vnc").into());
     let failed = |source| CliError::ListenAt { path: path.clone(), source };
     let mut interrupted = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
     let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
     let socket = PrivateSocket::bind(&path).map_err(failed)?;
+
     let shown = path.display().to_string();
     args.options.output.print_result(&shown, || serde_json::json!({ "socket": shown }))?;
     eprintln!("Open this socket with a VNC viewer. The console of {instance} is served until you press Ctrl-C.");
+
     let mut viewers = JoinSet::new();
     loop {
         tokio::select! {

@@ -63,12 +63,14 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
     if !page.headers().contains_key(header::CONTENT_SECURITY_POLICY) {
         return Err(CliError::NoWebUi { agent: Route::describe(options.path()) });
     }
+
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(DEFAULT_PORT))).await {
         Err(_) if port.is_none() => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
         bound => bound,
     };
     let listener = listener.map_err(CliError::Listen)?;
     let address = listener.local_addr().map_err(CliError::Listen)?;
+
     let link_key = generate_password();
     let link = format!("http://{address}/#link={link_key}");
     options.output.print_result(&link, || serde_json::json!({ "link": link }))?;
@@ -77,6 +79,7 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
          From another machine, forward the port first: ssh -L {}:{address} THIS-HOST",
         address.port()
     );
+
     let key = Key::Link { hash: password_hash(&link_key), until: Instant::now() + LINK_TTL };
     // The HTML document is public. gRPC calls are not forwarded.
     let document = get(async |State(proxy): State<ProxyState>, request: Request| forward(proxy.agent, request).await);
@@ -86,6 +89,7 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
         .route("/page/{*rest}", any(authenticate))
         .route("/sockets/{ticket}", get(sockets::redeem).with_state(tickets.clone()))
         .with_state(ProxyState { agent, key: Arc::new(Mutex::new(key)), tickets });
+
     http_listener::accept(listener, |tcp| {
         http_listener::serve_connection(tcp, routes.clone(), http::Extensions::new())
     })

@@ -107,17 +107,18 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
             (format!("applying {}", file.display()), Change::Apply(manifest), options)
         }
     };
+
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let reply = client.what_if(proto::WhatIfRequest { change: Some(change) }).await;
     let reply =
         reply.map_err(|status| if is_outdated_agent(&status) { CliError::NoPlan } else { CliError::Rpc(status) })?;
     let proto::WhatIfReply { plan: outcome, survival: afterwards } = reply.into_inner();
     let outcome = outcome.unwrap_or_default();
-    let text = plan::with_heading(&format!("Predicted effect of {what}:"), &outcome, width::stdout())
-        + &afterwards
-            .as_ref()
-            .map(|afterwards| plan::section("Afterwards:", survival::lines(afterwards)))
-            .unwrap_or_default();
+
+    let mut text = plan::with_heading(&format!("Predicted effect of {what}:"), &outcome, width::stdout());
+    if let Some(afterwards) = &afterwards {
+        text += &plan::section("Afterwards:", survival::lines(afterwards));
+    }
     options.output.print_result(&fold(text.trim_end(), width::stdout()), || {
         let mut json = plan::json(&format!("predicted effect of {what}"), &outcome);
         json["survival"] = survival::json(afterwards.as_ref());
@@ -127,5 +128,7 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
         }
         json
     })?;
-    Ok(ExitCode::from(u8::from(!outcome.down_vms.is_empty() || afterwards.is_none())))
+
+    let is_safe = outcome.down_vms.is_empty() && afterwards.is_some();
+    Ok(if is_safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

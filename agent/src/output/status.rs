@@ -19,11 +19,13 @@ const WIDTH: usize = 80;
 
 pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> String {
     let width = if layout == Layout::Wide { usize::from(u16::MAX) } else { WIDTH };
+
     let cluster = reply.cluster.clone().unwrap_or_default();
     let mut text = summary(&cluster, reply.is_healthy(), style);
     if let Some(upgrade) = &cluster.upgrade {
         text += &wrap(&self::upgrade(upgrade, cluster.feature_level, style), 0, width);
     }
+
     let mut hosts = node_table(&reply.nodes, style);
     hosts.fit(width, &["ADDRESS", "DISK FREE", "AGE", "CPUS FREE", "MEMORY FREE", "LEASE"]);
     let _ = write!(text, "\n{}", hosts.render(style.coloured));
@@ -31,22 +33,27 @@ pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> Strin
         let _ = write!(text, "\n{}", instances(&reply.instances, style, width));
     }
     text += &services::text(&reply.services, width);
-    let copies = reply.instances.iter().filter_map(|instance| {
-        let copies: Vec<_> =
-            instance.previous_standby.iter().chain([instance.standby.as_ref()?]).map(standby).collect();
-        Some(format!("{} on {}, {}", instance.name, instance.volumes_host, copies.join(", ")))
-    });
-    text += &section("volume copies", copies, width);
+
+    text += &section("volume copies", reply.instances.iter().filter_map(volume_copies), width);
     text += &section("live migrations", reply.instances.iter().filter_map(migrations::line), width);
+
     let waiting = |title: &str| paint(title, Colour::Waiting, style.coloured);
     let updates = reply.rollouts.iter().map(|update| format!("{}: {}", update.vm, rollout(update)));
     text += &section(&waiting("updates"), updates, width);
     text += &section(&waiting("reboots"), reply.reboots.iter().map(reboots), width);
     text += &section(&waiting("volume jobs"), reply.volume_jobs.iter().map(active_job), width);
+
     if !reply.instances.is_empty() {
         text += &section("host failure", reply.survival.iter().flat_map(survival::lines), width);
     }
     text + &problems(reply, style, width)
+}
+
+/// Describes where an instance's volumes and their copies are, if it has a standby.
+fn volume_copies(instance: &proto::Instance) -> Option<String> {
+    let current = instance.standby.as_ref()?;
+    let copies: Vec<_> = instance.previous_standby.iter().chain([current]).map(standby).collect();
+    Some(format!("{} on {}, {}", instance.name, instance.volumes_host, copies.join(", ")))
 }
 
 /// Returns a title followed by indented lines, or nothing if there are no lines.
@@ -95,17 +102,20 @@ fn problems(reply: &proto::StatusReply, style: Style, width: usize) -> String {
         let (title, colour) = if reply.is_healthy() { ("notices", Colour::Waiting) } else { ("problems", Colour::Bad) };
         let _ = writeln!(text, "\n{}", paint(title, colour, style.coloured));
     }
+
     for ProblemGroup { cause: problem, effects } in reply.group_problems(&problems) {
         let colour = if problem.is_error() { Colour::Bad } else { Colour::Waiting };
         // Colour is added after wrapping, because escape sequences take no columns.
         let lines = wrap(&format!("{} {}: {}", problem.severity, problem.code, problem.message), 2, width);
         text += &lines.replacen(&problem.severity, &paint(&problem.severity, colour, style.coloured), 1);
+
         for effect in effects {
             text += &wrap(&format!("effect {}: {}", effect.code, effect.message), 4, width);
             if !effect.hint.is_empty() {
                 text += &wrap(&format!("hint: {}", effect.hint), 6, width);
             }
         }
+
         if !problem.hint.is_empty() {
             text += &wrap(&format!("hint: {}", problem.hint), 4, width);
         }

@@ -73,25 +73,38 @@ pub fn render_within(header: &[&str], rows: &[Vec<Cell>], coloured: bool, width:
 fn lines(header: &[&str], rows: &[Vec<Cell>], coloured: bool, width: usize) -> Vec<String> {
     let widths = widths(header, rows);
     let shown = fitting_columns(&widths, width);
-    let line = |row: &[Cell]| {
-        let Some((last, others)) = row[..shown.min(row.len())].split_last() else { return "\n".to_owned() };
-        let mut start = String::new();
-        for (cell, width) in others.iter().zip(&widths) {
-            start.push_str(&paint(&cell.text, cell.colour, coloured));
-            start.push_str(&" ".repeat(width - cell.text.chars().count() + GAP));
+
+    let head: Vec<Cell> = header[..shown].iter().map(|name| Cell::new(*name, Colour::Faint)).collect();
+    let mut lines = vec![aligned_line(&head, &widths, coloured, width)];
+    for row in rows {
+        let (fitting, overflow) = row.split_at(shown.min(row.len()));
+        let below = overflow_line(&header[shown..], overflow, coloured);
+        lines.push(aligned_line(fitting, &widths, coloured, width) + &fold(&below, width));
+    }
+    lines
+}
+
+/// Pads each cell to the width of its column. The last cell is wrapped at `width` instead.
+fn aligned_line(cells: &[Cell], column_widths: &[usize], coloured: bool, width: usize) -> String {
+    let Some((last, others)) = cells.split_last() else { return "\n".to_owned() };
+
+    let mut start = String::new();
+    for (cell, column_width) in others.iter().zip(column_widths) {
+        start.push_str(&paint(&cell.text, cell.colour, coloured));
+        start.push_str(&" ".repeat(column_width - cell.text.chars().count() + GAP));
+    }
+    format!("{}\n", hang(&start, &paint(&last.text, last.colour, coloured), width).trim_end())
+}
+
+/// Lists the cells that do not fit their row, each after its column's name. Cells without a value are omitted.
+fn overflow_line(names: &[&str], cells: &[Cell], coloured: bool) -> String {
+    let mut fields = Vec::new();
+    for (name, cell) in names.iter().zip(cells) {
+        if !matches!(cell.text.as_str(), "" | "-") {
+            fields.push(format!("{}: {}", name.to_lowercase(), paint(&cell.text, cell.colour, coloured)));
         }
-        format!("{}\n", hang(&start, &paint(&last.text, last.colour, coloured), width).trim_end())
-    };
-    let with_remainder = |row: &Vec<Cell>| {
-        let remainder = header.iter().zip(row).skip(shown).filter(|(_, cell)| !matches!(cell.text.as_str(), "" | "-"));
-        let remainder: Vec<_> = remainder
-            .map(|(name, cell)| format!("{}: {}", name.to_lowercase(), paint(&cell.text, cell.colour, coloured)))
-            .collect();
-        let below = if remainder.is_empty() { String::new() } else { format!("  {}\n", remainder.join("; ")) };
-        line(row) + &fold(&below, width)
-    };
-    let head: Vec<Cell> = header.iter().map(|name| Cell::new(*name, Colour::Faint)).collect();
-    std::iter::once(line(&head)).chain(rows.iter().map(with_remainder)).collect()
+    }
+    if fields.is_empty() { String::new() } else { format!("  {}\n", fields.join("; ")) }
 }
 
 /// Returns how many columns fit `width`, counted from the left. The first always does.

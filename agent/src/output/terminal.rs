@@ -33,7 +33,8 @@ pub fn columns(text: &str) -> usize {
 pub fn sanitise(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for (index, part) in text.split(MARK.as_str()).enumerate() {
-        let marked = part.chars().next().filter(|_| index > 0).map_or(0, char::len_utf8);
+        // Every part but the first follows a mark, so its first character passes unescaped.
+        let marked = if index == 0 { 0 } else { part.chars().next().map_or(0, char::len_utf8) };
         safe.push_str(&part[..marked]);
         safe.push_str(&escape_except(&part[marked..], &['\n', '\t']));
     }

@@ -116,35 +116,51 @@ pub fn jobs(jobs: &[proto::VolumeJob], style: Style) -> String {
 }
 
 pub fn backups(backups: &[proto::VolumeBackup], style: Style) -> String {
-    let volume = |volume: &proto::BackupVolume| {
-        let is_legacy = volume.id.is_empty() || volume.id.starts_with("legacy:");
-        // A volume that was restored from another cluster has the id `ORIGIN@CLUSTER`.
-        let parts: Vec<_> = volume.id.split('@').map(|part| format!("{part:.SHORT_ID_CHARS$}")).collect();
-        let id = if is_legacy { "no id".to_owned() } else { parts.join("@") };
-        format!("{} ({}, {id})", volume.image, size(volume.bytes))
-    };
-    let has_test = backups.iter().any(|backup| backup.boot_test.is_some());
-    let row = |backup: &proto::VolumeBackup| -> Vec<Cell> {
-        let volumes = plain(&backup.volumes.iter().map(volume).collect::<Vec<_>>().join(", "));
-        let sequence = if backup.sequence == 0 { "-".to_owned() } else { backup.sequence.to_string() };
-        let cluster = some(&backup.other_cluster).map(|id| format!(" of cluster {id:.SHORT_ID_CHARS$}"));
-        let host = backup.host.clone() + &cluster.unwrap_or_default();
-        let mut row: Vec<Cell> =
-            [&backup.instance, &backup.name, &sequence, &host].map(|text| plain(text).into()).into();
-        row.push(style.since(backup.created_at).into());
-        row.push(match backup.damage.as_str() {
-            "" if backup.unreachable => Cell::new("unknown: its host is unreachable".to_owned(), Colour::Waiting),
-            "" if backup.unverified => Cell::new(format!("unverified: {volumes}"), Colour::Waiting),
-            "" => volumes.into(),
-            damage => Cell::new(format!("damaged: {}", plain(damage)), Colour::Bad),
-        });
-        row.extend(has_test.then(|| boot_test(backup.boot_test.as_ref(), style)));
-        row
-    };
-    let rows: Vec<_> = backups.iter().map(row).collect();
     let mut headings = vec!["INSTANCE", "NAME", "SEQUENCE", "HOST", "AGE", "VOLUMES"];
-    headings.extend(has_test.then_some("BOOT TEST"));
+    let mut rows: Vec<_> = backups.iter().map(|backup| backup_row(backup, style)).collect();
+
+    if backups.iter().any(|backup| backup.boot_test.is_some()) {
+        headings.push("BOOT TEST");
+        for (row, backup) in rows.iter_mut().zip(backups) {
+            row.push(boot_test(backup.boot_test.as_ref(), style));
+        }
+    }
     render(&headings, &rows, style.coloured)
+}
+
+/// Returns the cells of a backup, without its boot test.
+fn backup_row(backup: &proto::VolumeBackup, style: Style) -> Vec<Cell> {
+    let sequence = if backup.sequence == 0 { "-".to_owned() } else { backup.sequence.to_string() };
+    let host = match some(&backup.other_cluster) {
+        Some(cluster) => format!("{} of cluster {cluster:.SHORT_ID_CHARS$}", backup.host),
+        None => backup.host.clone(),
+    };
+
+    let volumes = plain(&backup.volumes.iter().map(backup_volume).collect::<Vec<_>>().join(", "));
+    let contents = match backup.damage.as_str() {
+        "" if backup.unreachable => Cell::new("unknown: its host is unreachable".to_owned(), Colour::Waiting),
+        "" if backup.unverified => Cell::new(format!("unverified: {volumes}"), Colour::Waiting),
+        "" => volumes.into(),
+        damage => Cell::new(format!("damaged: {}", plain(damage)), Colour::Bad),
+    };
+
+    vec![
+        plain(&backup.instance).into(),
+        plain(&backup.name).into(),
+        sequence.into(),
+        plain(&host).into(),
+        style.since(backup.created_at).into(),
+        contents,
+    ]
+}
+
+/// Describes a volume in a backup by its image name, its size and its shortened id.
+fn backup_volume(volume: &proto::BackupVolume) -> String {
+    let is_legacy = volume.id.is_empty() || volume.id.starts_with("legacy:");
+    // A volume that was restored from another cluster has the id `ORIGIN@CLUSTER`, so each part is shortened.
+    let parts: Vec<_> = volume.id.split('@').map(|part| format!("{part:.SHORT_ID_CHARS$}")).collect();
+    let id = if is_legacy { "no id".to_owned() } else { parts.join("@") };
+    format!("{} ({}, {id})", volume.image, size(volume.bytes))
 }
 
 fn boot_test(test: Option<&proto::BootTest>, style: Style) -> Cell {

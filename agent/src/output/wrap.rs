@@ -35,6 +35,7 @@ fn fill(prefix: &str, text: &str, indent: usize, width: usize) -> String {
         letter == ' ' && !in_backticks
     });
     let words = phrases.flat_map(|phrase| phrase.splitn(if columns(phrase) > width { usize::MAX } else { 1 }, ' '));
+
     let mut filled = prefix.to_owned();
     let mut used = columns(prefix);
     for (position, word) in words.enumerate() {
@@ -53,6 +54,7 @@ fn fill(prefix: &str, text: &str, indent: usize, width: usize) -> String {
             used = if length > width { indent } else { indent.min(width - length) };
             filled.push_str(&" ".repeat(used));
         }
+
         filled.push_str(word);
         used += length;
     }

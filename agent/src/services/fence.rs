@@ -53,6 +53,6 @@ fn settings(config: &Path) -> Result<FenceSettings, CliError> {
         socket: fence::socket_path(&config.node.run_dir),
         control_groups: fence::cgroup_root(),
         watchdog: config.fence.watchdog,
-        hypervisor: inventory::hypervisor().filter(|_| !config.fence.allow_virtual_hosts),
+        hypervisor: if config.fence.allow_virtual_hosts { None } else { inventory::hypervisor() },
     })
 }

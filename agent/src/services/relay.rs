@@ -43,6 +43,7 @@ fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
         stall_timeout: STALL_TIMEOUT,
     })?;
     let control = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let mut terminate = runtime.block_on(async { signal(SignalKind::terminate()) })?;
     let stopped = relay.clone();
@@ -50,6 +51,7 @@ fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
         runtime.block_on(terminate.recv());
         stopped.stop();
     });
+
     sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
     let changed = restart_on_new_settings(&relay, config, path);
     relay.run(&control)?;

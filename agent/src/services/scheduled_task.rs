@@ -60,8 +60,10 @@ pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let timer = timer_start(name);
     let hash = Hash::of(calendar.as_bytes());
+
     let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
     let last = last_run(&mut client, name).await?;
+
     let next = |after| next(calendar, after);
     let occurrence = match horizon(last, hash, timer, now) {
         Some(horizon) => latest(next, horizon, now)?,
@@ -74,11 +76,12 @@ pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
         println!("{name} is not due, or was already submitted, possibly by another host");
         return Ok(ExitCode::SUCCESS);
     };
+
     let known = last.map_or(0, |last| millis(last.at));
     let due = proto::Due { at: millis(at), waits: *waits, last: known, calendar: hash.to_string() };
     match client.run_task(task.request(name.to_string(), Some(due))).await {
         Ok(reply) => println!("{name} is submitted as {}", reply.into_inner().task),
-        // Another host was faster.
+        // The last run has changed, so another host was faster, and the refusal is not an error.
         Err(_) if last_run(&mut client, name).await? != last => {
             println!("{name} was submitted by another host");
         }
@@ -151,23 +154,38 @@ fn timer_start(name: &TaskName) -> Option<TimerStart> {
 /// Parses the properties of the timer, of `timers.target`, which is reached after the timers of a boot have started,
 /// and of the service manager.
 fn parse_timer_start([timer, target, manager]: [&str; 3], monotonic_now: Duration) -> Option<TimerStart> {
-    let time = |unit: &str, name: &str| {
-        unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).and_then(parse_time_span)
-    };
-    let start = |unit: &str| {
-        time(unit, "ActiveEnterTimestampMonotonic").filter(|_| unit.lines().any(|line| line == "ActiveState=active"))
-    };
+    let started = active_since(timer)?;
+
     // A reload applies a new calendar, and can fire the timer before the switch restarts it.
-    let fired = time(timer, "LastTriggerUSecMonotonic");
-    let reload = time(manager, "UnitsLoadTimestampMonotonic").filter(|reload| Some(*reload) <= fired);
-    let started = start(timer)?;
-    let since = started.max(reload.unwrap_or_default());
-    let is_after_boot = |time| start(target).is_some_and(|boot| boot < time);
+    let mut since = started;
+    if let Some(reloaded) = time_property(manager, "UnitsLoadTimestampMonotonic")
+        && let Some(fired) = time_property(timer, "LastTriggerUSecMonotonic")
+        && reloaded <= fired
+    {
+        since = started.max(reloaded);
+    }
+
+    let booted = active_since(target);
+    let is_after_boot = |time: Duration| booted.is_some_and(|booted| booted < time);
     Some(TimerStart {
         age: monotonic_now.checked_sub(since)?,
         is_after_boot: is_after_boot(since),
-        restart_age: monotonic_now.checked_sub(started).filter(|_| is_after_boot(started)),
+        restart_age: if is_after_boot(started) { monotonic_now.checked_sub(started) } else { None },
     })
+}
+
+/// Returns the monotonic time at which the unit with these properties became active, or `None` if it is not active.
+fn active_since(properties: &str) -> Option<Duration> {
+    if !properties.lines().any(|line| line == "ActiveState=active") {
+        return None;
+    }
+    time_property(properties, "ActiveEnterTimestampMonotonic")
+}
+
+/// Returns the time that the property `name` has in the output of `systemctl show`.
+fn time_property(properties: &str, name: &str) -> Option<Duration> {
+    let value = properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
+    parse_time_span(value)
 }
 
 /// Parses a number of microseconds, or a time span as systemctl prints it, such as `1h 2min 3.000004s`.

@@ -47,11 +47,13 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     if !is_system_stopping().await? {
         return print("this host is not shutting down; its VMs keep running\n");
     }
+
     let begun = Instant::now();
     let config = Config::load(&args.config).map_err(CliError::Config)?;
     if run_dir::RunDir::new(&config.node.run_dir).cluster_shutdown().exists() {
         return print("the whole cluster is shutting down, so no VM can move\n");
     }
+
     let socket = config.node.run_dir.join("api.sock");
     let drain = async |live| {
         loop {
@@ -72,6 +74,7 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     };
     let too_long = |_| CliError::NotDrained { name: config.name().to_string(), seconds: args.timeout.as_secs() };
     let drained = tokio::time::timeout(args.timeout, drained).await.map_err(too_long);
+
     if keeps_run_directory().await {
         // Make the next start look like a boot to the cluster: the host is uncordoned, and its manifest does not count
         // as a new switch.
@@ -81,6 +84,7 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
             }
         }
     }
+
     let left = args.timeout.saturating_sub(begun.elapsed());
     if is_rebooting().await && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
         eprintln!("timed out waiting for other servers to return; rebooting anyway");

@@ -29,10 +29,11 @@ pub async fn run(mut command: Command, input: &str, keep: Keep, timeout: Duratio
     // systemd's own programs report their exit status to this socket, where it would be mistaken for the unit's.
     command.env_remove("NOTIFY_SOCKET").stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
+
     let stdin = child.stdin.take();
     let write = async move {
         if let Some(mut stdin) = stdin {
-            // A program may leave its input unread.
+            // A program may exit without reading its input, so a failed write is not an error.
             _ = stdin.write_all(input.as_bytes()).await;
         }
         Ok(())
@@ -41,6 +42,7 @@ pub async fn run(mut command: Command, input: &str, keep: Keep, timeout: Duratio
     let mut stderr = Vec::new();
     let read_stdout = read(child.stdout.take().expect("stdout is piped"), keep, &mut stdout);
     let read_stderr = read(child.stderr.take().expect("stderr is piped"), keep, &mut stderr);
+
     let exchange = async { tokio::try_join!(child.wait(), write, read_stdout, read_stderr) };
     let status = match tokio::time::timeout(timeout, exchange).await {
         Ok(ended) => ended?.0,

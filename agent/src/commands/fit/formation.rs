@@ -11,32 +11,21 @@ use blixard_model::types::NodeName;
 /// Why no cluster, or more than one, would form.
 pub fn first_server(configs: &[Config]) -> Result<&NodeName, String> {
     let mut names = BTreeSet::new();
-    if let Some(repeated) = configs.iter().find(|config| !names.insert(config.name())) {
-        return Err(format!("two hosts are named {}\nhint: give each host its own node.name", repeated.name()));
+    for config in configs {
+        if !names.insert(config.name()) {
+            return Err(format!("two hosts are named {}\nhint: give each host its own node.name", config.name()));
+        }
     }
+
     let mut addresses = BTreeSet::new();
-    if let Some(repeated) =
-        configs.iter().map(Config::advertised).find(|own| !addresses.insert(own.address.to_string()))
-    {
-        return Err(format!("two hosts have the address {}\nhint: give each host its own address", repeated.address));
+    for config in configs {
+        let address = config.advertised().address;
+        if !addresses.insert(address.to_string()) {
+            return Err(format!("two hosts have the address {address}\nhint: give each host its own address"));
+        }
     }
-    let is_first = |config: &&Config| config.servers().first().is_some_and(|first| first.name == *config.name());
-    let first = match configs.iter().filter(is_first).collect::<Vec<_>>()[..] {
-        [first] => first,
-        [] => {
-            return Err("no host is the first in its cluster.servers, so none bootstraps the cluster\n\
-                        hint: list all hosts of the cluster, or correct cluster.servers"
-                .to_owned());
-        }
-        [one, other, ..] => {
-            return Err(format!(
-                "{} and {} are each the first in their cluster.servers, so both bootstrap a cluster\n\
-                 hint: use the same cluster.servers on every host",
-                one.name(),
-                other.name()
-            ));
-        }
-    };
+
+    let first = only_bootstrapper(configs)?;
     let listed = first.servers();
     let present = listed.iter().filter(|server| names.contains(&server.name)).count();
     if present <= listed.len() / 2 {
@@ -46,12 +35,33 @@ pub fn first_server(configs: &[Config]) -> Result<&NodeName, String> {
             listed.len()
         ));
     }
-    let knows_no_server = |config: &&Config| config.servers().iter().all(|server| !names.contains(&server.name));
-    match configs.iter().find(knows_no_server) {
-        Some(lost) => Err(format!(
-            "the cluster.servers of {} has none of these hosts\nhint: use the same cluster.servers on every host",
-            lost.name()
+
+    for config in configs {
+        let knows_a_server = config.servers().iter().any(|server| names.contains(&server.name));
+        if !knows_a_server {
+            return Err(format!(
+                "the cluster.servers of {} has none of these hosts\nhint: use the same cluster.servers on every host",
+                config.name()
+            ));
+        }
+    }
+    Ok(first.name())
+}
+
+/// Returns the host that is the first in its own `cluster.servers`, or an error unless exactly one is.
+fn only_bootstrapper(configs: &[Config]) -> Result<&Config, String> {
+    let is_first = |config: &&Config| config.servers().first().is_some_and(|first| first.name == *config.name());
+    let candidates: Vec<_> = configs.iter().filter(is_first).collect();
+    match candidates[..] {
+        [first] => Ok(first),
+        [] => Err("no host is the first in its cluster.servers, so none bootstraps the cluster\n\
+                   hint: list all hosts of the cluster, or correct cluster.servers"
+            .to_owned()),
+        [one, other, ..] => Err(format!(
+            "{} and {} are each the first in their cluster.servers, so both bootstrap a cluster\n\
+             hint: use the same cluster.servers on every host",
+            one.name(),
+            other.name()
         )),
-        None => Ok(first.name()),
     }
 }

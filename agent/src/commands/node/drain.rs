@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -16,8 +15,8 @@ use clap::Args;
 
 use super::set_availability;
 use super::volume_work::VolumeWork;
-use crate::client::connect;
 use crate::client::wait::{WaitState, watch, watch_with_meter};
+use crate::client::{Client, connect};
 use crate::confirm::{ConfirmOptions, Confirmed};
 use crate::error::{CliError, CliResult};
 use crate::options::{LiveOptions, OutputFormat, WaitByDefault, WriteOptions};
@@ -60,7 +59,7 @@ pub struct DrainArgs {
 }
 
 pub(super) async fn drain(args: &DrainArgs) -> CliResult {
-    let DrainArgs { name, abandon_volumes, with_volumes, live, until_boot, timeout, wait, confirm, options } = args;
+    let DrainArgs { name, abandon_volumes, with_volumes, live, until_boot, wait, confirm, options, .. } = args;
     let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let mut request = proto::SetAvailabilityRequest {
@@ -71,49 +70,66 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
         with_volumes: *with_volumes,
         live: live.mode(),
     };
+
     let what = format!("drain {name}");
     let operation = Operation::SetAvailability(request.clone());
     let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
         return Ok(ExitCode::SUCCESS);
     };
     plan.check_support(*with_volumes, *live)?;
+
     request.accepted_downtime = plan.accepted_downtime();
     client.set_availability(request).await.map_err(CliError::Rpc)?;
+
     if !wait.waits() {
         return options.output.print_message(&format!("{name} is being drained"));
     }
+    wait_until_drained(client, args, &plan).await
+}
+
+/// Shows the progress of a drain until the host is empty. `--timeout` counts from the last progress of any copy.
+async fn wait_until_drained(client: Client, args: &DrainArgs, plan: &Confirmed) -> CliResult {
+    let DrainArgs { name, timeout, options, .. } = args;
     let work = RefCell::new(VolumeWork::default());
     let progressed_at = Cell::new(Instant::now());
     let measure = |status: &proto::StatusReply| {
-        let mut own = status.instances.iter().filter(|instance| instance.volumes_host == name.as_str());
-        if work.borrow_mut().has_advanced(name.as_str(), status) {
+        let has_advanced = work.borrow_mut().has_advanced(name.as_str(), status);
+        let migrating = migrating_from(name, status);
+        // A live migration has a timeout of its own, so it counts as progress for as long as it runs.
+        if has_advanced || migrating.is_some() {
             progressed_at.set(Instant::now());
         }
-        let mut there = status.instances.iter().filter(|instance| instance.node == name.as_str());
-        let migration = there.find(|instance| instance.migration.as_ref().is_some_and(|one| one.progress.is_some()));
-        // A migration has a timeout of its own.
-        migration
-            .inspect(|_| progressed_at.set(Instant::now()))
-            .and_then(migrations::line)
-            .or_else(|| own.find_map(copy_progress))
+
+        let mut with_volumes = status.instances.iter().filter(|instance| instance.volumes_host == name.as_str());
+        migrating.and_then(migrations::line).or_else(|| with_volumes.find_map(copy_progress))
     };
+
     let watched = watch_with_meter(
         |status| drain_progress(name, status),
         measure,
         client,
         options.path(),
         options.output,
-        |status| drain_summary(name, Some(&plan), status),
+        |status| drain_summary(name, Some(plan), status),
     );
     let Some(limit) = timeout else { return watched.await };
+
     let mut watched = std::pin::pin!(watched);
     loop {
-        match tokio::time::timeout(limit.saturating_sub(progressed_at.get().elapsed()), &mut watched).await {
-            Ok(ended) => return ended,
-            Err(_) if progressed_at.get().elapsed() < *limit => {}
-            Err(_) => return Err(CliError::NotDrained { name: name.to_string(), seconds: limit.as_secs() }),
+        let remaining = limit.saturating_sub(progressed_at.get().elapsed());
+        if let Ok(ended) = tokio::time::timeout(remaining, &mut watched).await {
+            return ended;
+        }
+        if progressed_at.get().elapsed() >= *limit {
+            return Err(CliError::NotDrained { name: name.to_string(), seconds: limit.as_secs() });
         }
     }
+}
+
+/// Returns an instance on `host` whose live migration reports progress.
+fn migrating_from<'a>(host: &NodeName, status: &'a proto::StatusReply) -> Option<&'a proto::Instance> {
+    let mut placed = status.instances.iter().filter(|instance| instance.node == host.as_str());
+    placed.find(|instance| instance.migration.as_ref().is_some_and(|migration| migration.progress.is_some()))
 }
 
 /// Drains a node until its next boot, provided that there is a quorum. The inner error means that the wait was
@@ -197,37 +213,61 @@ fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
 
 /// Describes the instances and tasks that remain on a draining node and why, or returns `None` if it is empty.
 pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
-    let there: Vec<_> = status.instances.iter().filter(|instance| instance.node == member.name).collect();
-    let ports = status.services.iter().flat_map(|service| &service.ports);
-    let floating: BTreeSet<_> = ports.filter(|port| port.holder == member.name).map(|port| &port.address).collect();
-    let tasks = (member.held as usize).saturating_sub(there.len() + floating.len());
-    let held = format!("{} and {}", amounts::count(there.len(), "instance"), amounts::count(tasks, "task"));
-    let mut text = format!("{} still has {held}", member.name);
-    text.extend(floating.iter().map(|address| format!("; it has not released the floating address {address}")));
-    // An instance that has stopped still needs the host of its volumes, until its standby has closed a complete copy.
-    let is_copying = |instance: &proto::Instance| {
-        instance.standby.as_ref().and_then(proto::Standby::purpose) == Some(StandbyPurpose::Move)
-    };
-    let is_leaving = |instance: &&proto::Instance| {
-        let is_swapping = instance.standby.is_some() && instance.is_about_to_be_placed();
-        instance.node.is_empty() && instance.volumes_host == member.name && (is_copying(instance) || is_swapping)
-    };
-    let leaving: Vec<_> = status.instances.iter().filter(is_leaving).collect();
-    for instance in there.iter().chain(&leaving).filter(|instance| !instance.reason.is_empty()) {
-        let stuck = status.problem_details.iter().find(|problem| problem.is_stuck_move_of(&instance.name));
-        let _ = match stuck.filter(|_| instance.node.is_empty()) {
-            Some(problem) => write!(text, "; {}", problem.line()),
-            None if instance.is_about_to_be_placed() && !is_copying(instance) => write!(
-                text,
-                "; {} is down until its standby has synced and closed its copy; `blixard node uncordon {}` starts it again",
-                instance.name, member.name
-            ),
-            None => write!(text, "; {} is {}: {}", instance.name, instance.state, instance.reason),
-        };
+    let host = &member.name;
+    let leaving: Vec<_> = status.instances.iter().filter(|instance| awaits_copy_from(host, instance)).collect();
+    let backups = departing_backups(host, status);
+    if member.held == 0 && leaving.is_empty() && backups.is_empty() {
+        return None;
     }
-    let backups = departing_backups(&member.name, status);
-    text.extend(backups.iter().map(|instance| format!("; the backup of {instance} has yet to follow its volumes")));
-    (member.held > 0 || !leaving.is_empty() || !backups.is_empty()).then_some(text)
+
+    let placed: Vec<_> = status.instances.iter().filter(|instance| instance.node == *host).collect();
+    let ports = status.services.iter().flat_map(|service| &service.ports);
+    let floating: BTreeSet<_> = ports.filter(|port| port.holder == *host).map(|port| &port.address).collect();
+    let tasks = (member.held as usize).saturating_sub(placed.len() + floating.len());
+    let held = format!("{} and {}", amounts::count(placed.len(), "instance"), amounts::count(tasks, "task"));
+
+    let mut clauses = vec![format!("{host} still has {held}")];
+    for address in floating {
+        clauses.push(format!("it has not released the floating address {address}"));
+    }
+    for instance in placed.into_iter().chain(leaving) {
+        if !instance.reason.is_empty() {
+            clauses.push(why_remaining(instance, host, status));
+        }
+    }
+    for instance in backups {
+        clauses.push(format!("the backup of {instance} has yet to follow its volumes"));
+    }
+    Some(clauses.join("; "))
+}
+
+/// Returns whether an instance has stopped but still needs `host`, which has its volumes. It does so until its standby
+/// has closed a complete copy.
+fn awaits_copy_from(host: &str, instance: &proto::Instance) -> bool {
+    let is_swapping = instance.standby.is_some() && instance.is_about_to_be_placed();
+    instance.node.is_empty() && instance.volumes_host == host && (is_moving_volumes(instance) || is_swapping)
+}
+
+/// Returns whether the instance's standby is the target of a move, as opposed to a replica.
+fn is_moving_volumes(instance: &proto::Instance) -> bool {
+    instance.standby.as_ref().and_then(proto::Standby::purpose) == Some(StandbyPurpose::Move)
+}
+
+/// Describes why an instance has not left `host` yet.
+fn why_remaining(instance: &proto::Instance, host: &str, status: &proto::StatusReply) -> String {
+    let proto::Instance { name, state, reason, .. } = instance;
+    if instance.node.is_empty()
+        && let Some(stuck) = status.problem_details.iter().find(|problem| problem.is_stuck_move_of(name))
+    {
+        return stuck.line();
+    }
+
+    if instance.is_about_to_be_placed() && !is_moving_volumes(instance) {
+        return format!(
+            "{name} is down until its standby has synced and closed its copy; `blixard node uncordon {host}` starts it again"
+        );
+    }
+    format!("{name} is {state}: {reason}")
 }
 
 /// Returns the instances whose volumes have left `host`, which still has a backup of them to hand over.

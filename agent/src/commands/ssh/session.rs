@@ -40,36 +40,18 @@ pub struct CopyLogin {
 impl Session<'_> {
     /// Runs `program`, which is ssh or scp, with the options of this login followed by `arguments`.
     pub async fn run(&self, mut client: Client, program: &'static str, arguments: &[String]) -> CliResult {
-        let Self { socket, user, instance, port, copy } = *self;
         let failed = |source| CliError::Ssh { program, source };
-        let own = std::env::current_exe().map_err(failed)?;
-        let mut proxy_command = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(socket));
-        let key = if let Some(CopyLogin { job, private_key }) = copy {
-            proxy_command = format!("{proxy_command} --copy {} {}", quoted(job.host.as_ref()), quoted(job.id.as_ref()));
-            private_key.clone()
-        } else {
-            let reply = client.login_key(proto::LoginKeyRequest { instance: instance.to_owned() }).await;
-            reply.ok().map(|reply| reply.into_inner().private_key)
-        };
+        let proxy_command = self.proxy_command().map_err(failed)?;
+
         // Without a cluster login key, ssh falls back to the user's own keys.
-        let key = key.filter(|_| user == "root").map(|key| key_memfd(&key)).transpose().map_err(failed)?;
-        let mut command = Command::new(program);
-        if let Some(remote) = Route::remote_for(socket) {
-            command.env("BLIXARD_IDENTITY", &remote.identity);
-            command.envs(remote.address().map(|address| ("BLIXARD_HOST", address.to_string())));
-        }
-        // The cluster already authenticates the path to the guest. A guest without volumes gets new host keys at each boot.
-        command
-            .args(["-o", &format!("ProxyCommand={proxy_command}"), "-o", "StrictHostKeyChecking=no"])
-            .args(["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"])
-            // A killed guest does not close the connection, so time the session out after 30 s.
-            .args(["-o", "ServerAliveInterval=10"]);
-        if let Some(key) = &key {
-            command.args(["-i", &format!("/proc/{}/fd/{}", std::process::id(), key.as_raw_fd())]);
-            // The user's ssh-agent may hold more keys than the guest allows attempts, and this key is useless later.
-            command.args(["-o", "IdentitiesOnly=yes", "-o", "AddKeysToAgent=no"]);
-        }
+        let key_file = match self.login_key(&mut client).await {
+            Some(key) if self.user == "root" => Some(key_memfd(&key).map_err(failed)?),
+            _ => None,
+        };
+
+        let mut command = self.command(program, &proxy_command, key_file.as_ref());
         let mut running = command.args(arguments).kill_on_drop(true).spawn().map_err(failed)?;
+
         let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
         let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
         let unread = async {
@@ -80,14 +62,56 @@ impl Session<'_> {
             ended = running.wait() => ended.map_err(failed)?,
             // The program is killed when its handle is dropped.
             () = unread => return Ok(ExitCode::from(BROKEN_PIPE)),
-            removed = wait_for_removal(client, instance, true), if copy.is_none() => {
-                return removed.and(Err(CliError::Removed { name: instance.to_owned() }));
+            removed = wait_for_removal(client, self.instance, true), if self.copy.is_none() => {
+                return removed.and(Err(CliError::Removed { name: self.instance.to_owned() }));
             }
             _ = terminated.recv() => return Ok(ExitCode::from(128 + 15)),
             _ = hung_up.recv() => return Ok(ExitCode::from(128 + 1)),
         };
+
         let status = ended.code().unwrap_or_else(|| 128 + ended.signal().unwrap_or_default());
         Ok(ExitCode::from(u8::try_from(status).unwrap_or(u8::MAX)))
+    }
+
+    /// Returns the command line with which ssh opens the tunnel to the guest.
+    fn proxy_command(&self) -> io::Result<String> {
+        let Self { socket, instance, port, copy, .. } = *self;
+        let blixard = std::env::current_exe()?;
+        let command = format!("{} way --socket {} {instance} {port}", quoted(&blixard), quoted(socket));
+        let Some(CopyLogin { job, .. }) = copy else { return Ok(command) };
+        Ok(format!("{command} --copy {} {}", quoted(job.host.as_ref()), quoted(job.id.as_ref())))
+    }
+
+    /// Returns the private key with which root can log in to the guest, if the cluster provides one.
+    async fn login_key(&self, client: &mut Client) -> Option<String> {
+        if let Some(copy) = self.copy {
+            return copy.private_key.clone();
+        }
+        let reply = client.login_key(proto::LoginKeyRequest { instance: self.instance.to_owned() }).await.ok()?;
+        Some(reply.into_inner().private_key)
+    }
+
+    /// Returns `program` with the environment and the options of this login.
+    fn command(&self, program: &str, proxy_command: &str, key_file: Option<&OwnedFd>) -> Command {
+        let mut command = Command::new(program);
+        if let Some(remote) = Route::remote_for(self.socket) {
+            command.env("BLIXARD_IDENTITY", &remote.identity);
+            command.envs(remote.address().map(|address| ("BLIXARD_HOST", address.to_string())));
+        }
+
+        command.args(["-o", &format!("ProxyCommand={proxy_command}")]);
+        // Host keys are not checked: the cluster already authenticates the path to the guest, and a guest without
+        // volumes gets new host keys at each boot.
+        command.args(["-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"]);
+        // A killed guest does not close the connection, so time the session out after 30 s.
+        command.args(["-o", "ServerAliveInterval=10"]);
+
+        if let Some(key_file) = key_file {
+            command.args(["-i", &format!("/proc/{}/fd/{}", std::process::id(), key_file.as_raw_fd())]);
+            // The user's ssh-agent may hold more keys than the guest allows attempts, and this key is useless later.
+            command.args(["-o", "IdentitiesOnly=yes", "-o", "AddKeysToAgent=no"]);
+        }
+        command
     }
 }
 

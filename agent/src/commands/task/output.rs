@@ -68,8 +68,9 @@ fn request(task: &proto::Task, wait: bool) -> proto::ReadTaskOutputRequest {
 pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn()) -> Result<Streamed, CliError> {
     let mut request = request(task, true);
     let mut outage = Outage::default();
-    let terminals = [std::io::stdout().is_terminal(), std::io::stderr().is_terminal()];
-    let mut filters = terminals.map(|is_terminal| is_terminal.then(TerminalFilter::default));
+    let mut stdout_filter = std::io::stdout().is_terminal().then(TerminalFilter::default);
+    let mut stderr_filter = std::io::stderr().is_terminal().then(TerminalFilter::default);
+
     loop {
         let reply = match client.read_task_output(request.clone()).await {
             Ok(reply) => reply.into_inner(),
@@ -86,15 +87,21 @@ pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn(
             }
         };
         outage = Outage::default();
+
         for chunk in &reply.chunks {
             on_output();
-            let filtered = filters[usize::from(chunk.is_stderr)].as_mut().map(|filter| filter.apply(&chunk.data));
-            if write(chunk.is_stderr, filtered.as_ref().map_or(&chunk.data, String::as_bytes))?.is_break() {
+            let filter = if chunk.is_stderr { &mut stderr_filter } else { &mut stdout_filter };
+            let written = match filter {
+                Some(filter) => write(chunk.is_stderr, filter.apply(&chunk.data).as_bytes())?,
+                None => write(chunk.is_stderr, &chunk.data)?,
+            };
+            if written.is_break() {
                 return Ok(Streamed::Closed);
             }
         }
+
         if reply.end != i32::from(TaskOutputEnd::Open) {
-            // A newer agent may know other ways to lose output.
+            // A newer agent may know other ways to lose output, so an unknown end counts as an interruption.
             let end = TaskOutputEnd::try_from(reply.end).unwrap_or(TaskOutputEnd::Interrupted);
             return Ok(loss(end).map_or(Streamed::Complete, Streamed::Lost));
         }
@@ -133,6 +140,7 @@ pub async fn print_logs(client: &mut Client, task: &proto::Task, output: OutputF
     if task.node.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
+
     let mut request = request(task, false);
     let mut lines = Lines::default();
     let end = loop {
@@ -144,15 +152,18 @@ pub async fn print_logs(client: &mut Client, task: &proto::Task, output: OutputF
         if has_nothing && matches!(reply.end(), TaskOutputEnd::Missing | TaskOutputEnd::Open) {
             return print_journal(client, task, output).await;
         }
+
         let complete: Vec<_> = reply.chunks.iter().flat_map(|chunk| lines.push(chunk)).collect();
         if print_lines(task, &complete, output)?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
+
         if reply.chunks.is_empty() || reply.end() != TaskOutputEnd::Open {
             break reply.end();
         }
         request.offset = reply.next;
     };
+
     let _ = print_lines(task, &lines.finish(), output)?;
     if let Some(lost) = loss(end) {
         eprintln!("warning: the output of {} is incomplete: {lost}", task.name);

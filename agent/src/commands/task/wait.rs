@@ -131,17 +131,19 @@ async fn follow(client: &mut Client, mut name: String, mut retries: u32, on_outp
     if task.node.is_empty() {
         return Ok(status_of(&task));
     }
+
     let streamed = output::stream(client, &task, on_output).await?;
     if matches!(streamed, Streamed::Closed) {
         return Ok(ExitCode::from(BROKEN_PIPE));
     }
+
     let task = wait_for(client, &name, Until::Finished).await?;
     match streamed {
         Streamed::Unsupported => {
             output::print_finished_journal(client, &task).await?;
             eprintln!("warning: the output of {name} is from the journal and may be incomplete: an agent is too old");
         }
-        // The task may never have started.
+        // A task without an exit status may never have started, so its missing recording is not an error.
         Streamed::Lost(LostOutput::Missing) if task.status.is_none() => {}
         Streamed::Lost(lost) => {
             eprintln!("error: cannot print all output of {name}: {lost}");

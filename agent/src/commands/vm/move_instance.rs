@@ -95,11 +95,13 @@ async fn move_named(mut client: Client, args: &MoveArgs, names: Vec<String>) -> 
     for name in &names {
         found.insert(name.clone(), only_instance(&mut client, name).await?);
     }
+
     if *cancel {
         let mut batch = Batch::new("cancel the moves of", names.len(), options.output);
         batch.each(&names, async |name| cancel_move(&mut client, &found[name].name, args).await).await?;
         return batch.finish();
     }
+
     let mut batch = Batch::new("move", names.len(), options.output);
     let mut chooser = TargetChooser::default();
     let moves = batch.each(&names, async |name| prepare(&mut client, &mut chooser, args, &found[name]).await).await?;
@@ -111,9 +113,10 @@ async fn move_named(mut client: Client, args: &MoveArgs, names: Vec<String>) -> 
             return batch.finish();
         }
     }
+
     tokio::select! {
         biased;
-        // A move would report the interruption as its own failure, and the next one would begin.
+        // Ctrl-C is handled here first. Otherwise a move would report it as its own failure, and the next would begin.
         _ = tokio::signal::ctrl_c(), if names.len() > 1 => return Err(CliError::Aborted(
             "interrupted; the current move continues, and no other begins\nhint: see `blixard status`".to_owned()
         )),
@@ -165,6 +168,7 @@ async fn prepare(
     if live.insists() && found.is_from_outdated_agent() {
         return Err(CliError::CannotMigrate);
     }
+
     let to = if let Some(to) = to {
         to.to_string()
     } else {
@@ -172,10 +176,12 @@ async fn prepare(
         options.output.print_progress(&format!("the target of {} is {host}, {why}\n", found.name))?;
         host
     };
+
     // This precedes the plan, which would refuse a host whose last fetch has failed.
     if !confirm.dry_run {
         prefetch_runner(client, found, &to).await?;
     }
+
     let request = proto::MoveRequest {
         live: if args.outdated { proto::Live::Always.into() } else { live.mode() },
         instance: found.name.clone(),
@@ -183,19 +189,35 @@ async fn prepare(
         abandon_volumes: *abandon_volumes,
         force: *force,
         bandwidth_mib: bandwidth_mib.map_or(0, NonZeroU32::get),
-        // The user has not chosen this host.
+        // With --outdated the user has not chosen the target, so failback and rebalancing may move the instance again.
         is_rebalancing: args.outdated,
     };
-    if let Some(wait) = VolumeWait::begin(found).filter(|_| !abandon_volumes) {
-        let planned = proto::PlanOperationRequest { operation: Some(Operation::Move(request.clone())) };
-        let mut notice = Some(format!("waiting for {} to create its volumes\n", found.name));
-        while wait.should_retry(client.plan_operation(planned.clone()).await.err()).await {
-            if let Some(text) = notice.take() {
-                options.output.print_progress(&text)?;
-            }
+    if !abandon_volumes {
+        wait_for_volumes(client, found, &request, options).await?;
+    }
+
+    let needs_plan = *abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty();
+    Ok(PreparedMove { request, needs_plan })
+}
+
+/// Waits while the move would be refused only because the instance is still creating its volumes.
+async fn wait_for_volumes(
+    client: &mut Client,
+    instance: &proto::Instance,
+    request: &proto::MoveRequest,
+    options: &WriteOptions,
+) -> Result<(), CliError> {
+    let Some(wait) = VolumeWait::begin(instance) else { return Ok(()) };
+
+    let planned = proto::PlanOperationRequest { operation: Some(Operation::Move(request.clone())) };
+    let mut is_announced = false;
+    while wait.should_retry(client.plan_operation(planned.clone()).await.err()).await {
+        if !is_announced {
+            options.output.print_progress(&format!("waiting for {} to create its volumes\n", instance.name))?;
+            is_announced = true;
         }
     }
-    Ok(PreparedMove { request, needs_plan: *abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() })
+    Ok(())
 }
 
 async fn perform(client: Client, args: &MoveArgs, request: &proto::MoveRequest) -> CliResult {
@@ -232,9 +254,11 @@ pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &
     if state != Some(InstanceState::Running) || node == to {
         return Ok(());
     }
+
     // If the host is unreachable or too old, or the user is limited to VMs, leave any error to the move itself.
     let request = proto::BringRunnerRequest { host: to.to_owned(), runner: runner.clone() };
     let Ok(response) = client.bring_runner(request).await else { return Ok(()) };
+
     let mut response = response.into_inner();
     let mut fetched = std::pin::pin!(response.message());
     let fetched = if let Ok(fetched) = tokio::time::timeout(NOTICE_DELAY, &mut fetched).await {
@@ -243,11 +267,12 @@ pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &
         eprintln!("{to} is fetching the runner of {instance}; the instance keeps running");
         fetched.await
     };
-    let why = |status: tonic::Status| {
+
+    if let Err(status) = fetched {
         let why = format!("cannot fetch the runner on {to}, so {instance} was not moved: {}", status.message());
-        CliError::Rpc(tonic::Status::failed_precondition(why))
-    };
-    fetched.map(drop).map_err(why)
+        return Err(CliError::Rpc(tonic::Status::failed_precondition(why)));
+    }
+    Ok(())
 }
 
 /// Returns the progress of a move to `to` that was requested while the instance had `generation`.

@@ -35,28 +35,37 @@ impl TargetChooser {
         Ok(target)
     }
 
+    /// Returns the eligible host that has an in-sync standby, or else the one with the most free memory.
     fn best(&self, explained: &proto::Explained, nodes: &[proto::Node]) -> Result<Target, CliError> {
         let instance = explained.instance.clone().unwrap_or_default();
         let verdicts = if explained.move_targets.is_empty() { &explained.verdicts } else { &explained.move_targets };
         let mut others: Vec<_> =
             verdicts.iter().filter(|one| one.node != instance.node && one.node != instance.volumes_host).collect();
         others.sort_by_key(|verdict| &verdict.node);
-        let eligible = || others.iter().filter(|verdict| verdict.obstacle.is_empty()).map(|verdict| &verdict.node);
-        let standby = instance.standby.iter().chain(&instance.previous_standby);
-        let mut in_sync = standby.filter(|standby| standby.state() == Some(SyncState::InSync));
-        if let Some(standby) = in_sync.find(|standby| eligible().any(|host| *host == standby.host)) {
-            return Ok(Target { host: standby.host.clone(), why: "which has its in-sync standby".to_owned() });
+        let eligible: Vec<&String> =
+            others.iter().filter(|verdict| verdict.obstacle.is_empty()).map(|verdict| &verdict.node).collect();
+
+        for standby in instance.standby.iter().chain(&instance.previous_standby) {
+            if standby.state() == Some(SyncState::InSync) && eligible.contains(&&standby.host) {
+                return Ok(Target { host: standby.host.clone(), why: "which has its in-sync standby".to_owned() });
+            }
         }
-        let free_mib = |host: &String| {
-            let memory = nodes.iter().find(|node| node.name == *host).and_then(|node| node.worker.as_ref()?.memory_mib);
-            memory.unwrap_or_default().free.saturating_sub(self.assigned_mib.get(host).copied().unwrap_or_default())
-        };
-        if let Some(host) = eligible().min_by_key(|host| Reverse(free_mib(host))) {
-            let why = format!("the eligible host with the most free memory ({} MiB)", free_mib(host));
+
+        if let Some(host) = eligible.into_iter().min_by_key(|host| Reverse(self.free_mib(host, nodes))) {
+            let why = format!("the eligible host with the most free memory ({} MiB)", self.free_mib(host, nodes));
             return Ok(Target { host: host.clone(), why });
         }
+
         let reasons: Vec<_> =
             others.iter().map(|verdict| format!("\n  {}: {}", verdict.node, verdict.obstacle)).collect();
         Err(CliError::NoMoveTarget { instance: instance.name, reasons: reasons.concat() })
+    }
+
+    /// Returns the free memory of `host`, less that of the instances for which it was already chosen.
+    fn free_mib(&self, host: &str, nodes: &[proto::Node]) -> u64 {
+        let node = nodes.iter().find(|node| node.name == host);
+        let memory = node.and_then(|node| node.worker.as_ref()?.memory_mib).unwrap_or_default();
+        let assigned_mib = self.assigned_mib.get(host).copied().unwrap_or_default();
+        memory.free.saturating_sub(assigned_mib)
     }
 }

@@ -54,8 +54,10 @@ async fn restart_named(mut client: Client, args: &RestartArgs, name: &String, al
             stopped.name, stopped.vm
         )));
     }
+
     // Instances that are down go first.
     named.sort_by_key(|instance| instance.state() == Some(InstanceState::Running));
+
     let mut is_paced = true;
     for (number, proto::Instance { name: instance, .. }) in (1..).zip(&named) {
         if !is_paced {
@@ -64,13 +66,15 @@ async fn restart_named(mut client: Client, args: &RestartArgs, name: &String, al
                 .print_progress(&format!("restarting {instance} in {} s\n", RESTART_INTERVAL.as_secs()))?;
             tokio::time::sleep(RESTART_INTERVAL).await;
         }
+
         let request = proto::RestartInstanceRequest { instance: instance.clone(), force: args.force, ..<_>::default() };
         let begun = within_budget(args.options.output, async || client.restart_instance(request.clone()).await).await?;
         if !args.wait.waits() && number == named.len() && all.last() == Some(name) {
             return args.options.output.print_message(&format!("{instance} is being restarted"));
         }
+
         wait_for_restart(client.clone(), args, instance, begun.generation).await?;
-        // The cluster itself then delays the next restart.
+        // A cluster that checks the disruption budget delays the next restart itself, so no pause is needed here.
         is_paced = begun.budgeted && !args.force;
     }
     Ok(ExitCode::SUCCESS)

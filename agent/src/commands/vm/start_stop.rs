@@ -77,29 +77,33 @@ pub async fn start(args: &StartArgs) -> CliResult {
 }
 
 pub async fn stop(args: &StopArgs) -> CliResult {
-    let StopArgs { names, wait, force, yes: _yes, timeout, options } = args;
+    let StopArgs { names, yes: _yes, options, .. } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let names = checked_vms(&mut client, names).await?;
+
     let mut batch = Batch::new("stop", names.len(), options.output);
     let requested = batch.each(&names, async |name| request_stop(&mut client, name).await).await?;
-    let complete = async |name: &VmName| {
-        if *force {
-            power_off(&client, name.as_str()).await.map_err(|error| {
-                CliError::Aborted(format!(
-                    "{error}\nhint: the ordinary stop is still in effect; wait for it with `blixard vm stop {name} \
-                     --wait`, or retry with --force"
-                ))
-            })?;
-        }
-        let waits = wait.waits() || (*force && !wait.is_declined());
-        if !waits {
-            return options.output.print_message(&format!("{name} is being stopped"));
-        }
-        let progress = |instances: &[&proto::Instance]| stop_progress(name, instances);
-        wait_until(InstanceState::Stopped, name, progress, client.clone(), options, *timeout).await
-    };
-    batch.concurrently(&requested, complete).await?;
+    batch.concurrently(&requested, async |name: &VmName| complete_stop(&client, args, name).await).await?;
     batch.finish()
+}
+
+/// Completes the requested stop of a VM: powers it off and waits for it, if the arguments say so.
+async fn complete_stop(client: &Client, args: &StopArgs, name: &VmName) -> CliResult {
+    let StopArgs { wait, force, timeout, options, .. } = args;
+    if *force && let Err(error) = power_off(client, name.as_str()).await {
+        return Err(CliError::Aborted(format!(
+            "{error}\nhint: the ordinary stop is still in effect; wait for it with `blixard vm stop {name} \
+             --wait`, or retry with --force"
+        )));
+    }
+
+    let waits = wait.waits() || (*force && !wait.is_declined());
+    if !waits {
+        return options.output.print_message(&format!("{name} is being stopped"));
+    }
+
+    let progress = |instances: &[&proto::Instance]| stop_progress(name, instances);
+    wait_until(InstanceState::Stopped, name, progress, client.clone(), options, *timeout).await
 }
 
 async fn request_start(client: &Client, name: &VmName) -> Result<VmName, CliError> {
@@ -147,6 +151,7 @@ fn start_progress(vm: &VmName, instances: &[&proto::Instance], restarts: &mut In
     if instances.is_empty() {
         return WaitState::Failed(format!("cannot start {vm}: the VM was removed"));
     }
+
     let mut remaining = Vec::new();
     for instance in instances {
         let name = &instance.name;
@@ -175,6 +180,7 @@ fn start_progress(vm: &VmName, instances: &[&proto::Instance], restarts: &mut In
                 continue;
             }
         };
+
         let hint = ErrorText::parse(&instance.reason).hint.unwrap_or_else(|| format!("run `blixard {command} {name}`"));
         return WaitState::Failed(format!("{}\nhint: {hint}", describe(instance)));
     }

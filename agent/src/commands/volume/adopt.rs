@@ -59,61 +59,85 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
     if args.undo {
         return super::undo_adoption::undo(old, &config, options).await;
     }
+
     let source = read_source(args).map_err(CliError::Adopt)?;
-    let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(CliError::Adopt)?;
+    let vm = match name {
+        Some(name) => name.clone(),
+        None => old.in_cluster().map_err(CliError::Adopt)?,
+    };
     let instance = InstanceId { vm: vm.clone(), replica: 0 };
     ensure_unused(options, &instance, config.name()).await?;
+
     let volumes = VolumeDir::new(&config.node.data_dir);
     let record = AdoptionRecord::of(&volumes, old);
-    if let Some(other) = record.read().map_err(CliError::Adopt)?.filter(|adopted| *adopted != vm) {
-        return Err(CliError::Adopt(AdoptError::AdoptedAs { name: old.as_str().to_owned(), vm: other }));
+    if let Some(adopted_as) = record.read().map_err(CliError::Adopt)?
+        && adopted_as != vm
+    {
+        return Err(CliError::Adopt(AdoptError::AdoptedAs { name: old.as_str().to_owned(), vm: adopted_as }));
     }
+
     if !yes {
         let to = volumes.path(&instance.to_string());
         return options.output.print_message(&plan(args, &source, &to, &declaration(&source, &vm, config.name())));
     }
+
     let owner = AccountIds::lookup(&config.vm_account(), None);
     let owner = owner.map_err(|error| CliError::Adopt(AdoptError::Account(error)))?;
     let unit = source.unit();
     let own_args = args.clone();
     let id = instance.clone();
-    let work = move |progress: &Progress| -> Result<_, AdoptError> {
+    let stop_and_copy = move |progress: &Progress| -> Result<_, AdoptError> {
         let adoption = Adoption::begin(&volumes, &id, &owner, &source, progress)?;
         let stopped = StoppedUnit::stop(&source.unit())?;
         let copied = copy(adoption, &own_args, &stopped, progress);
         Ok((stopped, copied))
     };
-    let (stopped, copied) = with_meter(work).await.map_err(CliError::Adopt)?;
-    let committed = match copied {
-        Ok(copied) => commit(copied, options, &instance, &config).await,
-        Err(error) => Err(CliError::Adopt(error)),
+    let (stopped, copied) = with_meter(stop_and_copy).await.map_err(CliError::Adopt)?;
+
+    // The old VM is stopped now, so any failure of these steps must start it again.
+    let completed = async {
+        let copied = copied.map_err(CliError::Adopt)?;
+        let source = commit(copied, options, &instance, &config).await?;
+        // The old VM's unit cannot start once the record exists, so write it only after all else has succeeded.
+        record.write(&vm).map_err(CliError::Adopt)?;
+        Ok::<_, CliError>(source)
     };
-    // The record comes last, because it keeps the old VM from restarting after a failure.
-    let committed = committed.and_then(|source| record.write(&vm).map(|()| source).map_err(CliError::Adopt));
-    let source = match committed {
-        Ok(source) => source,
-        Err(error) => {
-            // The terminal may be gone, which must not prevent the restart.
-            _ = stopped.was_active.then(|| options.output.print_progress(&format!("restarting {unit}\n")));
-            if let Err(restart) = stopped.restore() {
-                eprintln!("warning: {}", error_chain(&restart));
-            }
-            return Err(error);
+    match completed.await {
+        Ok(source) => {
+            stopped.keep_stopped();
+            let declaration = declaration(&source, &vm, config.name());
+            options.output.print_message(success_message(old, &source, &declaration).trim_end())
         }
-    };
-    stopped.keep_stopped();
+        Err(error) => {
+            restart_old_vm(stopped, &unit, options);
+            Err(error)
+        }
+    }
+}
+
+/// Starts the old VM's unit again after a failed adoption, if it was active before.
+fn restart_old_vm(stopped: StoppedUnit, unit: &str, options: &WriteOptions) {
+    if stopped.was_active {
+        // The terminal may be gone, which must not prevent the restart.
+        _ = options.output.print_progress(&format!("restarting {unit}\n"));
+    }
+    if let Err(error) = stopped.restore() {
+        eprintln!("warning: {}", error_chain(&error));
+    }
+}
+
+/// Describes a completed adoption, and what the user must do next.
+fn success_message(old: &SourceName, source: &Source, declaration: &str) -> String {
+    let old = old.as_str();
     let copied = match source.volume_names().as_slice() {
         [] => "has no images to copy".to_owned(),
         images => format!("its volumes were copied and verified ({})", images.join(", ").escape_debug()),
     };
-    let old = old.as_str();
-    let declaration = declaration(&source, &vm, config.name());
-    let text = format!(
+    format!(
         "{old} has stopped, and {copied}. Declare the VM as follows, then run `nixos-rebuild switch`:\n\n\
          {declaration}{}",
-        not_copied(&source)
-    );
-    options.output.print_message(text.trim_end())
+        not_copied(source)
+    )
 }
 
 fn read_source(args: &AdoptArgs) -> Result<Source, AdoptError> {
@@ -164,10 +188,12 @@ fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> Stri
     let old = source.name.as_str();
     let unit = source.unit();
     let to = word(to);
+
     let mut flags = args.name.as_ref().map_or_else(String::new, |name| format!(" --name {name}"));
     if args.from != Path::new(STATE_DIR) {
         let _ = write!(flags, " --from {}", word(&args.from));
     }
+
     let mut steps = String::new();
     for (name, image) in &source.images {
         let mib = image.bytes.div_ceil(1 << 20);
@@ -179,6 +205,7 @@ fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> Stri
         let _ = write!(flags, " --convert-share {from}");
         let _ = writeln!(steps, "  convert the share {from} to the volume {} in {to}", share.image);
     }
+
     format!(
         "`blixard vm adopt {old}{flags} --yes` will:\n  stop {unit}\n{steps}{}\n\
          Then declare the VM as follows, and run `nixos-rebuild switch`:\n\n{declaration}\n\

@@ -115,15 +115,19 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
         spec.keep = args.keep.map_or(0, NonZeroU32::get);
         spec.allow_unmounted = args.allow_unmounted;
     }
+
     let count = requests.len();
     let jobs = place.run(requests, args.wait.into(), &args.options, |job| print_outcome(job, output).map(drop)).await?;
+
     let made: Vec<_> = jobs.iter().flat_map(|job| &job.backups).map(|backup| &backup.location).collect();
-    let has_failed = |job: &&proto::VolumeJob| job.is_finished() && job.state() != Some(JobState::Succeeded);
-    let failed = jobs
-        .iter()
-        .filter(has_failed)
-        .map(|job| (job.spec.clone().unwrap_or_default().instance, failure(job).to_string()));
-    let failed: BTreeMap<_, _> = failed.collect();
+    let mut failed = BTreeMap::new();
+    for job in &jobs {
+        if job.is_finished() && job.state() != Some(JobState::Succeeded) {
+            let instance = job.spec.clone().unwrap_or_default().instance;
+            failed.insert(instance, failure(job).to_string());
+        }
+    }
+
     let sentence = if args.wait.waits() {
         format!("{} of {count} instances were backed up", made.len())
     } else {
@@ -166,6 +170,7 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
         let requests = place.requests(VolumeOperation::VerifyStandby, &args.names, options).await?;
         return place.run_all(requests, args.wait.into(), options).await;
     }
+
     let mut requests = Vec::new();
     if args.names.is_empty() {
         requests = place.requests(VolumeOperation::Verify, &[], options).await?;
@@ -177,6 +182,7 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
         spec.name = args.at.clone().unwrap_or_default();
         spec.latest_only = args.latest;
     }
+
     if args.boot {
         return test::boot_backups(requests, options).await;
     }

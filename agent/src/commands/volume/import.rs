@@ -61,6 +61,7 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     let config = Config::load(config).map_err(CliError::Config)?;
     let own = config.name();
     ensure_importable(args, &instance, own).await?;
+
     let owner = AccountIds::lookup(&config.vm_account(), None)
         .map_err(|error| CliError::Import(ImportError::Account(error)))?;
     let selection = match partition {
@@ -74,40 +75,59 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     let id = instance.clone();
     let prepared = with_meter(move |progress| prepare_import(&volumes, &id, &owner, &request, progress)).await;
     let prepared = prepared.map_err(CliError::Import)?;
-    // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
+
+    // Check again: the VM may have been declared during the copy, and may be running or expect its volumes elsewhere.
     ensure_importable(args, &instance, own).await?;
     let contents = prepared.contents.clone();
     let target = prepared.target.clone();
-    if !*replace {
+    if *replace {
+        let set_aside = prepared.replace(&RunDir::new(&config.node.run_dir)).map_err(CliError::Import)?;
+        if let Some(previous) = set_aside {
+            options.output.print_progress(&format!("the previous volumes are in {}\n", previous.display()))?;
+        }
+    } else {
         prepared.commit().map_err(CliError::Import)?;
-    } else if let Some(previous) = prepared.replace(&RunDir::new(&config.node.run_dir)).map_err(CliError::Import)? {
-        options.output.print_progress(&format!("the previous volumes are in {}\n", previous.display()))?;
     }
     invalidate_copy(&config, &instance)?;
+
     for warning in &contents.warnings {
         eprintln!("warning: {warning}");
     }
     let shown = shown_instance(options, &instance).await?;
-    if let Some(mismatch) = contents.layout.and_then(|layout| layout.mismatch(hardware(&shown, image)?)) {
+    if let Some(layout) = contents.layout
+        && let Some(hardware) = hardware(&shown, image)
+        && let Some(mismatch) = layout.mismatch(hardware)
+    {
         eprintln!("warning: {image} {mismatch}\nhint: {}", mismatch.remedy());
     }
+
     if !wait_until_reported(options, &instance, config.name()).await? {
         return Err(CliError::Import(ImportError::NotReported(target)));
     }
     ensure_importable(args, &instance, own).await?;
+
     let size_mib = contents.bytes.div_ceil(1 << 20);
-    let advice = match contents.file_system.as_deref() {
-        _ if source.is_dir() => format!(":\n  microvm.volumes = [ {} ];", volume_declaration(image, None, size_mib)),
-        _ if *whole_disk && image == BOOT_DISK => format!(", with image.sizeMiB = {size_mib} or more"),
-        None | Some("ext4") => String::new(),
-        Some(other) => format!(", with fsType = {other:?} for this volume"),
-    };
+    let advice = declaration_advice(args, contents.file_system.as_deref(), size_mib);
     let next = if *whole_disk && !shown.name.is_empty() {
         format!("run `blixard vm start {vm}` to start it there")
     } else {
         format!("declare {vm} to start it there")
     };
     options.output.print_message(&format!("imported {image} ({size_mib} MiB) for {instance} on {own}; {next}{advice}"))
+}
+
+/// Returns the end of the final message: what the VM's declaration needs for the imported volume, if anything.
+fn declaration_advice(args: &ImportArgs, file_system: Option<&str>, size_mib: u64) -> String {
+    if args.source.is_dir() {
+        return format!(":\n  microvm.volumes = [ {} ];", volume_declaration(&args.image, None, size_mib));
+    }
+    if args.whole_disk && args.image == BOOT_DISK {
+        return format!(", with image.sizeMiB = {size_mib} or more");
+    }
+    match file_system {
+        None | Some("ext4") => String::new(),
+        Some(other) => format!(", with fsType = {other:?} for this volume"),
+    }
 }
 
 /// Returns how the VM will use a disk: as declared, or by default.

@@ -64,11 +64,12 @@ async fn supervise<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     on_refresh: impl Fn(),
 ) -> T {
-    // This must precede the handler, which replaces that setting.
+    // Installing a handler for SIGHUP replaces the inherited disposition, so read that first.
     let survives_hangup = ignores_hangup();
     let [mut interrupt, mut terminate, mut hangup] =
         [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()]
             .map(|kind| signal(kind).expect("these signals can be handled"));
+
     let mut work = tokio::task::spawn_blocking(work);
     let mut meter = Meter::default();
     loop {
@@ -79,6 +80,7 @@ async fn supervise<T: Send + 'static>(
             _ = terminate.recv() => true,
             _ = hangup.recv() => !survives_hangup,
         };
+
         // A restart cannot be cancelled, and a second signal ends work that hangs, for example on a network share.
         if is_signalled && (progress.report().step == Step::Restarting || progress.check().is_err()) {
             drop(meter);
@@ -89,6 +91,7 @@ async fn supervise<T: Send + 'static>(
         if is_signalled {
             progress.cancel();
         }
+
         on_refresh();
         meter.show(&volumes::progress(&progress_of(progress.report())));
     }

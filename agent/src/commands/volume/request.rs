@@ -144,38 +144,42 @@ impl Place {
         access: Access,
         options: &WriteOptions,
     ) -> Result<Vec<Request>, CliError> {
-        let is_copy = access == Access::Copy;
         let status = stale_status(options).await?;
+        let is_host_given = self.host().is_some();
         let own = self.host().map_or_else(|| substitute(&status), ToString::to_string);
+
         let known = list_volumes(options, Freshness::Stale).await?;
         let mut found =
             select(&known, None, &[name.to_owned()]).unwrap_or_else(|_| self.without_volumes(name, &status, &own));
-        let is_dead =
-            |host: &str| status.nodes.iter().any(|node| node.name == host && node.lease() == Some(LeaseState::Dead));
-        // Any host can read the backups of one that is down, and find the snapshots.
-        let only_reads = is_copy
-            || matches!(
-                operation,
-                VolumeOperation::ListBackups | VolumeOperation::ListSnapshots | VolumeOperation::Verify
-            );
-        let is_down = |host: &str| status.nodes.iter().any(|node| node.name == host && !node.alive);
         // Of a VM's replicas, a command that names a host means those that are there.
-        if self.host().is_some() && found.values().any(|host| *host == own) {
+        if is_host_given && found.values().any(|host| *host == own) {
             found.retain(|_, host| *host == own);
         }
         if found.is_empty() {
             return Err(CliError::NotLocal(NotLocal::NotFound { name: name.to_owned() }));
         }
-        let request = |(id, host): (InstanceId, String)| {
-            let is_stray = operation == VolumeOperation::Restore && !is_copy && host != own && !is_dead(&host);
-            if is_stray && self.host().is_some() {
-                return Err(CliError::NotLocal(NotLocal::NotLost { name: name.to_owned(), node: host }));
+
+        let restores_in_place = operation == VolumeOperation::Restore && access == Access::Original;
+        let only_reads = access == Access::Copy
+            || matches!(
+                operation,
+                VolumeOperation::ListBackups | VolumeOperation::ListSnapshots | VolumeOperation::Verify
+            );
+
+        let mut requests = Vec::new();
+        for (id, volumes_host) in found {
+            let is_dead =
+                status.nodes.iter().any(|node| node.name == volumes_host && node.lease() == Some(LeaseState::Dead));
+            if restores_in_place && is_host_given && volumes_host != own && !is_dead {
+                return Err(CliError::NotLocal(NotLocal::NotLost { name: name.to_owned(), node: volumes_host }));
             }
-            let is_away = is_dead(&host) || only_reads && is_down(&host);
-            let host = if self.host().is_some() || is_away { own.clone() } else { host };
-            Ok(self.request(operation, &id, host))
-        };
-        found.into_iter().map(request).collect()
+
+            // Any host can read the backups of one that is down, and find the snapshots.
+            let is_down = status.nodes.iter().any(|node| node.name == volumes_host && !node.alive);
+            let host = if is_host_given || is_dead || (only_reads && is_down) { own.clone() } else { volumes_host };
+            requests.push(self.request(operation, &id, host));
+        }
+        Ok(requests)
     }
 
     /// Returns the instances that `name` means if no host has their volumes, each with its host or else `own`.
@@ -205,37 +209,14 @@ impl Place {
         options: &WriteOptions,
         mut report: impl FnMut(&proto::VolumeJob) -> Result<(), CliError>,
     ) -> Result<Vec<proto::VolumeJob>, CliError> {
-        let mut jobs = Vec::new();
-        let is_single = requests.len() == 1;
         if let Self::Here(config, local) = self {
-            let mut moved = Vec::new();
-            for Request { spec, .. } in requests {
-                let socket = AgentSocket { path: options.path().to_owned(), interceptor: HEADERS };
-                let job = run_job(PreparedJob::new(config, &socket, spec, local.clone())?).await?;
-                if job.successor.is_some() {
-                    moved.push(job);
-                    continue;
-                }
-                report(&job)?;
-                let is_cancelled = job.state() == Some(JobState::Cancelled);
-                jobs.push(job);
-                if is_cancelled {
-                    return Ok(jobs);
-                }
-            }
-            for mut job in moved {
-                // The jobs above have replaced the default handling of signals.
-                tokio::select! {
-                    () = follow(&mut job, options) => {}
-                    () = interrupted() => std::process::exit(1),
-                }
-                report(&job)?;
-                jobs.push(job);
-            }
-            return Ok(jobs);
+            return run_here(config, local, requests, options, report).await;
         }
+
         // All jobs are queued first, so that none depends on this process.
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+        let is_single = requests.len() == 1;
+        let mut jobs = Vec::new();
         for Request { host, id, spec } in requests {
             let request =
                 proto::StartVolumeJobRequest { host, id: id.as_str().to_owned(), spec: Some(spec), trial: None };
@@ -247,9 +228,11 @@ impl Place {
                 }
             });
         }
+
         for job in jobs.iter().filter(|job| !job.is_finished() && !job.is_listing()) {
             options.output.print_progress(&format!("started job {} on {}: {}\n", job.id, job.host, job.title()))?;
         }
+
         for job in &mut jobs {
             if wait == Wait::UntilFinished {
                 follow(job, options).await;
@@ -305,6 +288,45 @@ impl Place {
     }
 }
 
+/// Runs the jobs in this process, one after another, and then waits for those that another host has taken over.
+/// Returns early if a job in this process is cancelled.
+async fn run_here(
+    config: &Config,
+    local: &LocalOptions,
+    requests: Vec<Request>,
+    options: &WriteOptions,
+    mut report: impl FnMut(&proto::VolumeJob) -> Result<(), CliError>,
+) -> Result<Vec<proto::VolumeJob>, CliError> {
+    let mut jobs = Vec::new();
+    let mut moved = Vec::new();
+    for Request { spec, .. } in requests {
+        let socket = AgentSocket { path: options.path().to_owned(), interceptor: HEADERS };
+        let job = run_job(PreparedJob::new(config, &socket, spec, local.clone())?).await?;
+        if job.successor.is_some() {
+            moved.push(job);
+            continue;
+        }
+
+        report(&job)?;
+        let is_cancelled = job.state() == Some(JobState::Cancelled);
+        jobs.push(job);
+        if is_cancelled {
+            return Ok(jobs);
+        }
+    }
+
+    for mut job in moved {
+        // The jobs above have replaced the default handling of signals, so exit explicitly on one.
+        tokio::select! {
+            () = follow(&mut job, options) => {}
+            () = interrupted() => std::process::exit(1),
+        }
+        report(&job)?;
+        jobs.push(job);
+    }
+    Ok(jobs)
+}
+
 /// Returns the status without a quorum, which backups must not need.
 pub async fn stale_status(options: &WriteOptions) -> Result<proto::StatusReply, CliError> {
     status_at(options.path(), Freshness::Stale).await
@@ -332,29 +354,35 @@ pub async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
 
 /// Polls a job until it has finished, or its outcome cannot be learned.
 async fn poll_until_finished(job: &mut proto::VolumeJob, options: &WriteOptions) {
-    let mut meter = Meter::default();
-    let mut last_seen = Instant::now();
     let request = proto::VolumeJobRef { host: job.host.clone(), id: job.id.clone() };
     let poll = async || {
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
         Ok::<_, CliError>(client.list_volume_jobs(request.clone()).await.map_err(CliError::Rpc)?.into_inner().jobs)
     };
+
+    let mut meter = Meter::default();
+    let mut last_seen = Instant::now();
     let mut printed = String::new();
     while !job.is_finished() {
         match poll().await {
-            Ok(mut polled) => (*job, last_seen) = (polled.pop().unwrap_or_default(), Instant::now()),
+            Ok(mut polled) => {
+                *job = polled.pop().unwrap_or_default();
+                last_seen = Instant::now();
+            }
             Err(error) if error.code() == ErrorCode::NotFound || last_seen.elapsed() > UNREACHABLE_TIMEOUT => {
                 *job = failed(job.clone(), &error);
                 job.message = format!("the outcome is unknown: {}", job.message);
             }
             Err(_) => {}
         }
-        // The meter is too narrow for this, and a log has none.
+
+        // Each new detail gets a line of its own, because the meter is too narrow for it and is not shown in a log.
         if let Some(progress) = job.progress.as_ref().filter(|now| !now.detail.is_empty() && now.detail != printed) {
             meter.erase();
             write_err(&format!("{}\n", active_job(job)));
             printed.clone_from(&progress.detail);
         }
+
         if !job.is_finished() {
             meter.show(&active_job(job));
             tokio::time::sleep(REFRESH_INTERVAL).await;
@@ -378,13 +406,15 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
     for warning in &job.warnings {
         eprintln!("warning: {}: {}", plain(&spec.recipient()), plain(warning));
     }
+
     if job.state() == Some(JobState::Succeeded) {
         let is_shown = !job.message.is_empty() && (!output.json || spec.operation() == Some(VolumeOperation::Backup));
-        return is_shown
-            .then(|| output.print_progress(&format!("{}\n", plain(&job.message))))
-            .transpose()
-            .map(|_| true);
+        if is_shown {
+            output.print_progress(&format!("{}\n", plain(&job.message)))?;
+        }
+        return Ok(true);
     }
+
     let (action, code) = match spec.operation() {
         Some(VolumeOperation::Backup) | None => ("back up", ErrorCode::BackupFailed),
         Some(VolumeOperation::Verify) => ("verify the backups of", ErrorCode::BackupFailed),
@@ -419,6 +449,7 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
             | VolumeOperation::PlanUndoUpdate,
         ) => ("roll back", ErrorCode::RestoreFailed),
     };
+
     let mut text = failure(job);
     // A job that lists damaged backups has done its work.
     if job.backups.is_empty() {
@@ -435,33 +466,41 @@ fn select(
     names: &[String],
 ) -> Result<BTreeMap<InstanceId, String>, NotLocal> {
     let is_here = |volumes: &&proto::Volumes| host.is_none_or(|host| volumes.node == host.as_str());
-    let located = |volumes: &proto::Volumes| Some((volumes.instance.parse::<InstanceId>().ok()?, volumes.node.clone()));
     if names.is_empty() {
         let used = known.iter().filter(|volumes| volumes.state() == Some(VolumeState::Used));
-        return Ok(used.filter(is_here).filter_map(located).collect());
+        return Ok(used.filter(is_here).filter_map(instance_and_host).collect());
     }
+
     let mut found = BTreeMap::new();
     for name in names {
-        // A name such as web-0 may be that of an instance and of a VM, and then means the instance.
-        let is_instance =
-            known.iter().any(|volumes| volumes.instance == *name && volumes.state() != Some(VolumeState::Unused));
-        // An unused copy does not belong to the VM.
-        let is_meant = |volumes: &&proto::Volumes| {
-            let is_named = volumes.instance == *name
-                || !is_instance && located(volumes).is_some_and(|(id, _)| id.vm.as_str() == name);
-            is_named && volumes.state() != Some(VolumeState::Unused)
-        };
-        let local: Vec<_> = known.iter().filter(is_meant).filter(is_here).filter_map(located).collect();
+        let candidates = volumes_named(known, name);
+        let Some(first) = candidates.first() else { return Err(NotLocal::NotFound { name: name.clone() }) };
+
+        let local: Vec<_> = candidates.iter().copied().filter(is_here).filter_map(instance_and_host).collect();
         if local.is_empty() {
-            let name = name.clone();
-            let elsewhere = known.iter().find(is_meant).map(|volumes| volumes.node.clone());
-            return Err(
-                elsewhere.map_or(NotLocal::NotFound { name: name.clone() }, |node| NotLocal::Elsewhere { name, node })
-            );
+            return Err(NotLocal::Elsewhere { name: name.clone(), node: first.node.clone() });
         }
         found.extend(local);
     }
     Ok(found)
+}
+
+/// Returns the volumes of the instance or the VM `name`.
+fn volumes_named<'a>(known: &'a [proto::Volumes], name: &str) -> Vec<&'a proto::Volumes> {
+    // An unused copy does not belong to the VM.
+    let owned = known.iter().filter(|volumes| volumes.state() != Some(VolumeState::Unused));
+
+    // A name such as web-0 may be that of an instance and of a VM, and then means the instance.
+    let of_instance: Vec<_> = owned.clone().filter(|volumes| volumes.instance == name).collect();
+    if !of_instance.is_empty() {
+        return of_instance;
+    }
+    owned.filter(|volumes| volumes.instance.parse::<InstanceId>().is_ok_and(|id| id.vm.as_str() == name)).collect()
+}
+
+/// Returns the instance to which `volumes` belong and their host, or `None` if the instance's name is invalid.
+fn instance_and_host(volumes: &proto::Volumes) -> Option<(InstanceId, String)> {
+    Some((volumes.instance.parse().ok()?, volumes.node.clone()))
 }
 
 /// Returns the volumes of a placed instance. Its host lists new ones only at its next scan.

@@ -31,15 +31,19 @@ pub struct AcceptCopyArgs {
 pub async fn accept_copy(AcceptCopyArgs { instance, date, wait, confirm, options }: &AcceptCopyArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let proto::Instance { name, standby, .. } = only_instance(&mut client, instance).await?;
+
     let request = proto::AcceptCopyRequest { instance: name.clone(), date: date.clone() };
     let what = format!("accept an older copy of {name}");
     let operation = Operation::AcceptCopy(request.clone());
     if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
+
     let begun = client.accept_copy(request).await.map_err(CliError::Rpc)?.into_inner();
-    match standby.filter(|_| wait.waits()) {
-        Some(standby) => Handover { name: &name, to: &standby.host, begun }.wait(options).await,
-        None => options.output.print_message(&format!("{name} continues from the copy of {date}")),
+    if wait.waits()
+        && let Some(standby) = standby
+    {
+        return Handover { name: &name, to: &standby.host, begun }.wait(options).await;
     }
+    options.output.print_message(&format!("{name} continues from the copy of {date}"))
 }

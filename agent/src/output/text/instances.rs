@@ -58,20 +58,24 @@ pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], own: &[proto::
         let mut field = |label: &str, value: &str| {
             let _ = writeln!(text, "{}", hang(&format!("  {label:<12}"), or_dash(value), width::stdout()));
         };
+
         let cpus = count(instance.vcpus as usize, "CPU");
         field("runner", &instance.runner);
         field("reserved", &format!("{cpus}, {} MiB memory, {} MiB disk", instance.memory_mib, instance.disk_mib));
         if let Some(usage) = &details.usage {
             field("usage", &usage_summary(usage));
         }
+
         field("generation", &instance.generation.to_string());
         field("owner", &instance.owner);
         field("failover", &instance.failover);
         field("priority", &instance.priority.to_string());
+
         field("addresses", &instance.all_addresses().join(" "));
         for proto::Attachment { network, addresses, dns_name } in &instance.networks {
             field("network", format!("{network}: {} {dns_name}", addresses.join(" ")).trim_end());
         }
+
         field("disk limits", &disk_limits(instance));
         if !instance.volumes_host.is_empty() {
             field("volumes", &format!("on {}", instance.volumes_host));

@@ -65,14 +65,15 @@ fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
 pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> String {
     let worker = node.worker.clone().unwrap_or_default();
     let mut text = node_table(std::slice::from_ref(node), style).render(style.coloured);
-    let labels = worker.labels.iter().map(|(key, value)| format!("{key}={value}"));
-    let mut labels: Vec<String> = labels.collect();
-    labels.sort();
-    let _ = writeln!(text, "\nid          {}", node.id);
-    let _ = writeln!(text, "system      {}", worker.system);
+
     let cpus = worker.cpus_before_overcommit();
     let vcpus = worker.cpus.unwrap_or_default().total;
     let overcommit = if vcpus > cpus { format!(", overcommitted to {vcpus} vCPUs") } else { String::new() };
+    let mut labels: Vec<_> = worker.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    labels.sort();
+
+    let _ = writeln!(text, "\nid          {}", node.id);
+    let _ = writeln!(text, "system      {}", worker.system);
     let _ = writeln!(text, "cpus        {cpus}{overcommit}");
     let _ = writeln!(text, "kvm         {}", if worker.kvm { "yes" } else { "no" });
     let _ = writeln!(text, "hypervisors {}", worker.hypervisors.join(" "));
@@ -83,6 +84,7 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> 
     if !worker.no_fence.is_empty() {
         let _ = writeln!(text, "no fence    {}", worker.no_fence);
     }
+
     let here: Vec<_> = instances.iter().filter(|instance| instance.node == node.name).cloned().collect();
     if !here.is_empty() {
         let _ = write!(text, "\n{}", self::instances(&here, style));
