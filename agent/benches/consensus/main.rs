@@ -145,8 +145,11 @@ impl Options {
         match part {
             PartName::Writes => {
                 let delay = Some(Duration::from_micros(self.slow)).filter(|delay| !delay.is_zero());
+                let mut delays = if self.only_slow { Vec::new() } else { vec![None] };
+                delays.extend(delay.map(Some));
+
                 let mut passed = true;
-                for slow in [None].into_iter().filter(|_| !self.only_slow).chain(delay.map(Some)) {
+                for slow in delays {
                     let clients = self.clients.clone();
                     passed &= alternate(&writes::Writes { clients, duration, slow }, rounds).await;
                 }

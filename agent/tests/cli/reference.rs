@@ -133,7 +133,8 @@ fn row(argument: &Arg) -> String {
     if takes_values && !values.is_empty() {
         let _ = write!(help, ": {}", values.join(", "));
     }
-    let known = argument.get_default_values().first().filter(|_| takes_values && !argument.is_hide_default_value_set());
+    let shows_default = takes_values && !argument.is_hide_default_value_set();
+    let known = if shows_default { argument.get_default_values().first() } else { None };
     let default = match known.map(|value| value.to_string_lossy()) {
         _ if argument.is_required_set() => "required".to_owned(),
         Some(value) if value == system() => "this host's system".to_owned(),

@@ -122,7 +122,7 @@ impl Writer {
         while !*is_stopping.borrow() {
             self.request.sequence += 1;
             let sequence = self.request.sequence;
-            let oldest = self.vms.front().filter(|_| self.vms.len() >= MAX_VMS).copied();
+            let oldest = if self.vms.len() >= MAX_VMS { self.vms.front().copied() } else { None };
             let command = match oldest {
                 Some(oldest) => Command::RemoveVm { name: self.name(oldest).parse().expect("a label") },
                 None => put(&self.name(sequence), Some(Presence::Absent)),

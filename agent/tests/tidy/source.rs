@@ -125,8 +125,11 @@ fn lexeme(rest: &str, before: char) -> (usize, bool, bool) {
     if rest.starts_with("/*") {
         return (rest.find("*/").map_or(rest.len(), |end| end + 2), false, true);
     }
-    let raw = rest.strip_prefix('b').unwrap_or(rest).strip_prefix('r').filter(|_| starts_word);
-    if let Some((hashes, _)) = raw.and_then(|raw| raw.split_once('"')).filter(|(h, _)| h.chars().all(|c| c == '#')) {
+    if starts_word
+        && let Some(raw) = rest.strip_prefix('b').unwrap_or(rest).strip_prefix('r')
+        && let Some((hashes, _)) = raw.split_once('"')
+        && hashes.chars().all(|c| c == '#')
+    {
         let begin = rest.find('"').expect("the text was split at a quote") + 1;
         let end = format!("\"{hashes}");
         return (rest[begin..].find(&end).map_or(rest.len(), |at| begin + at + end.len()), false, false);

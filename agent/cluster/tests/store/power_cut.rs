@@ -188,7 +188,7 @@ fn command(number: u64) -> Entry {
             must: None,
         },
     };
-    let decided_in = (number == 0).then_some(Term(1)).filter(|_| command.is_decision());
+    let decided_in = if number == 0 && command.is_decision() { Some(Term(1)) } else { None };
     Entry { at: Timestamp(number), decided_in, request: None, command }
 }
 

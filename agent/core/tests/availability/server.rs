@@ -140,8 +140,10 @@ impl Server {
             let may_grant = self.may_grant();
             for (round, _) in ready.reads {
                 if self.mutation != Mutation::IgnoresLateConfirmations || self.last_round == Some(round) {
-                    let granted = self.rounds.confirm(round).filter(|_| may_grant);
-                    self.outbox.extend(granted.map(|batch| (batch.server, Packet::BatchGranted(batch))));
+                    let confirmed = self.rounds.confirm(round);
+                    if may_grant {
+                        self.outbox.extend(confirmed.map(|batch| (batch.server, Packet::BatchGranted(batch))));
+                    }
                 }
             }
         }

@@ -93,8 +93,10 @@ fn victim(world: &World, ids: &[HostId]) -> HostId {
 /// Injects a host or network fault.
 fn inject_fault(world: &mut World) {
     let ids: Vec<HostId> = world.hosts.keys().copied().collect();
-    let leader = world.leader().filter(|_| world.random.percent(25));
-    let any = leader.or_else(|| world.random.one_of(&ids)).expect("there are hosts");
+    let any = match world.leader() {
+        Some(leader) if world.random.percent(25) => leader,
+        _ => world.random.one_of(&ids).expect("there are hosts"),
+    };
     let id = if targets_one_host(world.seed) { victim(world, &ids) } else { any };
     let now = world.now;
     let is_on = world.hosts[&id].is_on;
@@ -177,7 +179,10 @@ fn units(world: &mut World) {
     } else {
         let failover = if world.random.percent(50) { Failover::Automatic } else { Failover::Manual };
         let ids: Vec<HostId> = world.hosts.keys().copied().collect();
-        let at = world.random.one_of(&ids).filter(|_| world.random.percent(50)).unwrap_or(id);
+        let at = match world.random.one_of(&ids) {
+            Some(any) if world.random.percent(50) => any,
+            _ => id,
+        };
         world.start_by_hand(at, name.0, failover);
     }
 }
@@ -209,9 +214,11 @@ fn operator_action(world: &mut World) {
             None => return,
         },
         16 => Command::ResumeFailover,
-        17 => match confirmed(world).filter(|_| nodes.len() > 4 && removes_nodes(world.seed)) {
-            Some(node) => Command::RemoveNode { node, dead: true, abandon_volumes: false },
-            None => return,
+        17 => match confirmed(world) {
+            Some(node) if nodes.len() > 4 && removes_nodes(world.seed) => {
+                Command::RemoveNode { node, dead: true, abandon_volumes: false }
+            }
+            _ => return,
         },
         18 if nodes.len() > 4 && removes_nodes(world.seed) => {
             Command::RemoveNode { node, dead: false, abandon_volumes: false }
@@ -281,7 +288,9 @@ fn recovery_action(world: &mut World, backups: &mut Vec<Backup>) {
     let servers: Vec<HostId> = world.hosts.values().filter(is_up).filter(is_server).map(|host| host.id).collect();
     let is_outside = |host: &&Host| !world.is_member(host) && !host.disk.rejoins;
     let others: Vec<HostId> = world.hosts.values().filter(is_up).filter(is_outside).map(|host| host.id).collect();
-    if let Some(leader) = world.leader().filter(|_| world.random.percent(5)) {
+    if let Some(leader) = world.leader()
+        && world.random.percent(5)
+    {
         backups.push(world.back_up(leader));
     }
     match world.random.below(100) {

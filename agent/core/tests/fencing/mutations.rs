@@ -182,7 +182,9 @@ impl Mutation {
         if let (Command::Place { instance, .. }, Self::PlacesAsDeclared) = (&entry.command, self) {
             let declared = state.declaring_vm(instance).map(|vm| vm.spec.failover).unwrap_or_default();
             *state = edited(state, Table::Placements, |key, of: &mut Instance| {
-                if let Some(placement) = of.placement.as_mut().filter(|_| key == instance.to_string().as_bytes()) {
+                if key == instance.to_string().as_bytes()
+                    && let Some(placement) = &mut of.placement
+                {
                     placement.unit.failover = declared;
                 }
             });

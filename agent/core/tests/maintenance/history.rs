@@ -121,8 +121,9 @@ impl World {
 
     pub fn come_to_rest(&mut self, random: &mut Random) {
         self.run(random, |world| {
-            let poll = world.next_poll().filter(|_| world.idle_ms() < REST_MS);
-            world.next_timer().into_iter().chain(poll).min()
+            let poll = world.next_poll();
+            let timer = world.next_timer();
+            if world.idle_ms() < REST_MS { timer.into_iter().chain(poll).min() } else { timer }
         });
     }
 

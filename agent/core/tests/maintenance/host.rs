@@ -94,7 +94,9 @@ impl RunningGuest {
             (Stage::Serving | Stage::Unready, _) => {
                 self.stage = Stage::Unready;
                 self.until = None;
-                self.up_since = self.up_since.filter(|_| self.unit.ready.is_none());
+                if self.unit.ready.is_some() {
+                    self.up_since = None;
+                }
             }
         }
         true

@@ -261,8 +261,9 @@ impl Checker {
                     rollout.phase == RolloutPhase::Progressing
                         && !rollout.last_good.runners.contains(&declared.runners()[0])
                 });
-                if let Some(placed) =
-                    placement(state, &id).filter(is_new).filter(|_| is_update && declared.release.fits)
+                if is_update
+                    && declared.release.fits
+                    && let Some(placed) = placement(state, &id).filter(is_new)
                 {
                     // The entry may have been appended before a jump of the clock.
                     let is_current = appended.entry.at.0.abs_diff(placed.phase_since.0) < 30_000;

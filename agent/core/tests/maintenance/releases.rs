@@ -95,10 +95,10 @@ impl Declaration {
             min_available,
             priority: 500,
             restart: if random.percent(10) { RestartPolicy::Never } else { RestartPolicy::Always },
-            policy: random
-                .one_of(&[UpdatePolicy::Manual, UpdatePolicy::OnRestart])
-                .filter(|_| random.percent(20))
-                .unwrap_or(UpdatePolicy::Rolling),
+            policy: match random.one_of(&[UpdatePolicy::Manual, UpdatePolicy::OnRestart]) {
+                Some(policy) if random.percent(20) => policy,
+                _ => UpdatePolicy::Rolling,
+            },
             failover: if random.percent(25) { Failover::Manual } else { Failover::Automatic },
             has_volumes: random.percent(20),
             has_check: random.percent(70),

@@ -100,7 +100,8 @@ impl World {
     pub fn change_rules(&mut self, random: &mut Random) {
         use Rule::{After, Apart, Everywhere, Failback, OnePerHost, PrefersApart, PrefersWith, Spread, With};
         let all = [Apart, OnePerHost, With, PrefersApart, PrefersWith, Failback, Spread, Everywhere, After];
-        self.declared[1].rule = random.one_of(&all).filter(|_| random.percent(90));
+        let rule = random.one_of(&all);
+        self.declared[1].rule = if random.percent(90) { rule } else { None };
         self.declared[0].priority = random.one_of(&[100, 500, 900]).unwrap();
         let policy = SchedulingPolicy {
             strategy: if random.percent(15) { Strategy::Pack } else { Strategy::Balance },

@@ -313,8 +313,12 @@ impl World {
     }
 
     fn detect_failure(&self, host: usize) -> Option<Command> {
+        if self.hosts[host].is_up() {
+            return None;
+        }
+
         let node = self.hosts[host].id;
-        let lease = self.state.nodes().get(&node).filter(|_| !self.hosts[host].is_up())?.lease;
+        let lease = self.state.nodes().get(&node)?.lease;
         match self.now - self.down_since[host] {
             UNREACHABLE_MS.. if self.state.is_alive(node) => Some(Command::SetNodeAlive { node, alive: false }),
             FENCE_MS.. => lease.live_arming().map(|_| Command::Fence { node, epoch: lease.epoch }),

@@ -101,8 +101,13 @@ impl World {
         }
         self.note(|| format!("a comparison finds a block that has changed on node{}", host + 1));
         let own = &mut self.hosts[host];
-        let directory = own.directory.as_mut().filter(|_| host == primary).map(|directory| &mut directory.image);
-        directory.or(own.copy.as_mut().map(|copy| &mut copy.image)).into_iter().for_each(|image| image.garble(0));
+        if host == primary
+            && let Some(directory) = &mut own.directory
+        {
+            directory.image.garble(0);
+        } else if let Some(copy) = &mut own.copy {
+            copy.image.garble(0);
+        }
         self.checker.counts.damaged += 1;
         self.checker.survival.announce_loss();
         if self.mutation != Mutation::RepairsDifference {

@@ -101,7 +101,11 @@ impl World {
 
     pub fn run_process(&mut self, host: usize) {
         let own = &self.hosts[host];
-        let Some(process) = own.process.as_ref().filter(|_| !own.is_suspended()) else { return };
+        if own.is_suspended() {
+            return;
+        }
+
+        let Some(process) = &own.process else { return };
         let volumes = process.volumes;
         let is_missing =
             self.hosts[host].directory.is_some_and(|found| found.is_missing && found.since == volumes.since);
@@ -243,7 +247,7 @@ impl World {
         let is_kept = own.view.as_ref().is_some_and(|view| {
             view.directories_on(node).iter().all(|directory| directory.fate == Fate::Kept && !directory.abandoned)
         });
-        if let Some(previous) = own.directory.filter(|_| is_kept) {
+        if is_kept && let Some(previous) = own.directory {
             own.set_directory_aside();
             let fork = if previous.is_shortened { number } else { previous.fork };
             own.directory = Some(Directory::new(previous.since, Image::filled([number; BLOCKS]), fork));
@@ -271,8 +275,10 @@ impl World {
         image.cache[block] = number;
         guest.expected.issued[block] = number;
         guest.writes.push(Write { block, number, confirmed_by: Vec::new() });
-        for connection in connections.into_iter().filter(|_| guest.is_mirrored) {
-            self.network.send(connection, Request::Write(block, number));
+        if guest.is_mirrored {
+            for connection in connections {
+                self.network.send(connection, Request::Write(block, number));
+            }
         }
         let expected = guest.expected;
         own.run.writer = own.process.as_ref().map(|process| process.id);

@@ -165,7 +165,7 @@ impl World {
         // Volumes that stay in sync may have to become a copy before the installation, in order to take over again.
         let is_swap = after.standby.is_some_and(|standby| standby.continues.is_some());
         self.checker.counts.swaps += u64::from(is_swap);
-        self.checker.superseded = before.place.filter(|_| !is_swap && before.incoming.is_none());
+        self.checker.superseded = if is_swap || before.incoming.is_some() { None } else { before.place };
         if standby.handover == Some(Handover::OlderCopy) {
             let copy = self.hosts[index_of(standby.node)].copy;
             let is_unclean = copy.is_some_and(|copy| copy.record.unclean_at.is_some());
@@ -203,8 +203,11 @@ impl World {
     pub fn check_data(&mut self) {
         let writers = self.hosts.iter().filter(|host| host.runs_guest()).count();
         self.require(writers <= 1, Invariant::OneGuest, Self::describe);
-        let recorded = self.checker.recorded.filter(|_| !self.checker.has_damage);
-        let Some((recorded, expected)) = recorded.zip(self.checker.expected) else { return };
+        if self.checker.has_damage {
+            return;
+        }
+
+        let Some((recorded, expected)) = self.checker.recorded.zip(self.checker.expected) else { return };
         let stored = recorded.place.and_then(|(node, since)| {
             let host = &self.hosts[index_of(node)];
             let sealed = host.copy.filter(|copy| recorded.incoming.is_some_and(|one| copy.record.is_sealed(one)));
@@ -215,8 +218,10 @@ impl World {
         let mut standbys = recorded.standby.into_iter().chain(recorded.previous);
         let is_current = standbys.all(|standby| self.is_copy_as_recorded(standby, expected));
         self.require(is_current, Invariant::CopyIsCurrent, Self::describe);
-        let superseded = self.checker.superseded.filter(|_| recorded.incoming.is_some());
-        let is_kept = superseded.is_none_or(|place| self.place_of(index_of(place.0)) == Some(place));
+        let is_kept = match self.checker.superseded {
+            Some(place) if recorded.incoming.is_some() => self.place_of(index_of(place.0)) == Some(place),
+            _ => true,
+        };
         self.require(is_kept, Invariant::InstallBeforeRemove, Self::describe);
     }
 
@@ -232,9 +237,11 @@ impl World {
                 copy.record.content == Content::Sealed && expected.admits(copy.image.disk)
             }
             (CopyState::InSync, Some(copy)) if copy.record.content != Content::Partial => {
-                match copy.record.unsynced_in.filter(|_| standby.mode != CopyMode::SyncedReplica) {
-                    Some(boot) => boot != host.boot() || expected.admits(copy.image.cache),
-                    None => expected.admits(copy.image.disk),
+                match copy.record.unsynced_in {
+                    Some(boot) if standby.mode != CopyMode::SyncedReplica => {
+                        boot != host.boot() || expected.admits(copy.image.cache)
+                    }
+                    _ => expected.admits(copy.image.disk),
                 }
             }
             _ => true,

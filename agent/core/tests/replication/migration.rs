@@ -160,7 +160,9 @@ impl World {
         }
         let own = &mut self.hosts[host];
         own.run.was_sending = false;
-        own.run.migration_report.take_if(|_| order.is_none());
+        if order.is_none() {
+            own.run.migration_report = None;
+        }
         own.relay.migrator =
             order.map(|order| Migrator { order, position: Position::Start, process: None, stream: None, steps: 0 });
     }

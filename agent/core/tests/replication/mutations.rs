@@ -107,7 +107,7 @@ impl Mutation {
     pub fn change_order(self, view: &State, order: Option<Order>) -> Option<Order> {
         let superseded = view.directories().find(|(_, directory)| directory.fate == Fate::Superseded);
         let removal = superseded.map(|(_, directory)| Order::Remove { since: directory.since });
-        order.or(removal.filter(|_| self == Self::RemovesBeforeInstall))
+        if self == Self::RemovesBeforeInstall { order.or(removal) } else { order }
     }
 }
 

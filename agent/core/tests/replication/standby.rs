@@ -52,7 +52,9 @@ impl World {
         }
         // Before the agent has its first view, a missing order means nothing.
         if self.hosts[host].view.is_some() && !matches!(order, Some(Order::Standby(_) | Order::Install { .. })) {
-            self.hosts[host].copy.take_if(|_| self.mutation == Mutation::DeletesFormerCopy);
+            if self.mutation == Mutation::DeletesFormerCopy {
+                self.hosts[host].copy = None;
+            }
             self.hosts[host].set_copy_aside();
         }
         let report = match (&order, primary) {
@@ -145,7 +147,11 @@ impl World {
         self.hosts[host].relay.handoff = Some((attempt, self.hosts[host].stamp));
         let copy = self.copy(host);
         for (block, old) in copy.image.cache.iter_mut().zip(std::mem::take(&mut copy.undo)) {
-            *block = old.filter(|_| copy.record.content == Content::Partial).unwrap_or(*block);
+            if copy.record.content == Content::Partial
+                && let Some(old) = old
+            {
+                *block = old;
+            }
         }
         copy.image.sync();
         copy.record.seal(attempt);
@@ -164,7 +170,11 @@ impl World {
     /// Only the histories with rollbacks sync this way, because it makes the loss of unsynced writes rarer.
     fn sync_in_background(&mut self, host: usize) {
         let is_due = self.checker.has_rollbacks && self.round.is_multiple_of(SYNC_INTERVAL_ROUNDS);
-        let Some(session) = self.hosts[host].relay.session.filter(|_| is_due) else { return };
+        if !is_due {
+            return;
+        }
+
+        let Some(session) = self.hosts[host].relay.session else { return };
         let copy = self.copy(host);
         copy.image.sync();
         copy.proof.position += 1;

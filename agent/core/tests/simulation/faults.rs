@@ -49,7 +49,9 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
             end += world.now - begun;
         }
         let overtaken = world.running().into_iter().find(|id| world.servers[id].store.installed);
-        if let Some(id) = overtaken.filter(|_| world.random.percent(30)) {
+        if let Some(id) = overtaken
+            && world.random.percent(30)
+        {
             request_snapshot_early(&mut world, id);
         }
     }

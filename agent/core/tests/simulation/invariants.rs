@@ -226,9 +226,13 @@ impl Checker {
     /// Checks that a server that notifies another of its removal would still know of the removal after a crash.
     pub fn removal_is_durable_before_notification(&self, notifier: &Server, gone: RaftId) {
         let is_in = |servers: &Membership| servers.voters.contains(&gone) || servers.learners.contains(&gone);
-        let since = self.memberships.iter().rev().take_while(|(_, servers)| !is_in(servers)).last();
         // A server that was never a member has no removal to check.
-        let Some((index, _)) = since.filter(|_| self.memberships.values().any(is_in)) else { return };
+        if !self.memberships.values().any(is_in) {
+            return;
+        }
+
+        let since = self.memberships.iter().rev().take_while(|(_, servers)| !is_in(servers)).last();
+        let Some((index, _)) = since else { return };
         let held = notifier.log.durable.hard_state.commit.max(notifier.store.checkpoint.position.index);
         assert!(held >= *index, "seed {}: {gone} is told to leave, but would be needed again", self.seed);
     }

@@ -106,7 +106,7 @@ impl Server {
         let at = checkpoint.position;
         let image = &self.log.durable;
         let behind = hard_state_after_snapshot(at, image.term_at(at.index), &image.hard_state);
-        if let Some(hard_state) = behind.filter(|_| installed) {
+        if installed && let Some(hard_state) = behind {
             self.log.restart(at, &hard_state).expect("a disk that fails is a later one's");
         }
         let forgets = at.index == 0 || self.mutation == Mutation::ForgetsChanges;

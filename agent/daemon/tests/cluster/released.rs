@@ -407,7 +407,7 @@ fn converge(servers: &mut [Server; 2], index: u64) -> usize {
         let status = servers.each_ref().map(|server| server.driver.status());
         let leader = status.iter().position(|status| status.soft.role == Role::Leader);
         let are_equal = status.iter().all(|one| one.applied > index && one.applied == status[0].last_index);
-        if let Some(leader) = leader.filter(|_| are_equal) {
+        if are_equal && let Some(leader) = leader {
             return leader;
         }
     }

@@ -90,19 +90,21 @@ impl Times {
         let mut before = vec![(0, None); operations.len()];
         let mut highest = (0, None);
         for (_, is_response, at) in &events {
-            match operations[*at].index().filter(|_| *is_response) {
-                Some(index) if index > highest.0 => highest = (index, Some(*at)),
-                None if !is_response => before[*at] = highest,
-                _ => {}
+            if !is_response {
+                before[*at] = highest;
+            } else if let Some(index) = operations[*at].index()
+                && index > highest.0
+            {
+                highest = (index, Some(*at));
             }
         }
         let mut latest = vec![u64::MAX; operations.len()];
         let mut lowest = u64::MAX;
         for (_, is_response, at) in events.iter().rev() {
-            match operations[*at].index().filter(|_| !is_response) {
-                Some(index) => lowest = lowest.min(index - u64::from(is_change(&operations[*at]))),
-                None if *is_response => latest[*at] = lowest,
-                None => {}
+            if *is_response {
+                latest[*at] = lowest;
+            } else if let Some(index) = operations[*at].index() {
+                lowest = lowest.min(index - u64::from(is_change(&operations[*at])));
             }
         }
         Self { before, latest, events: events.into_iter().map(|(_, is_response, at)| (is_response, at)).collect() }
@@ -292,11 +294,12 @@ fn check_unindexed(
         }
         let latest = times.latest[*at];
         let [register] = operation.registers() else { continue };
-        let Some(seen) = operation.in_register(register).filter(|_| operation.index().is_none()) else { continue };
-        let Some(timeline) = timelines.get(register.as_str()).filter(|_| !matches!(seen, Observation::Unknown(_)))
-        else {
+        let Some(seen) = operation.in_register(register) else { continue };
+        if operation.index().is_some() || matches!(seen, Observation::Unknown(_)) {
             continue;
-        };
+        }
+
+        let Some(timeline) = timelines.get(register.as_str()) else { continue };
         let from = timeline.partition_point(|interval| interval.to < earliest);
         let place =
             timeline[from..].iter().find(|interval| interval.fits(seen)).map(|interval| interval.from.max(earliest));

@@ -132,7 +132,9 @@ impl State {
             _ => {}
         }
         let response = self.monitor.execute(command, &arguments)?;
-        if let Some(write) = self.during_backup.take_if(|_| command == "block-export-add") {
+        if command == "block-export-add"
+            && let Some(write) = self.during_backup.take()
+        {
             self.io(&write);
         }
         Ok(response)

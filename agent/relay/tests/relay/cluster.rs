@@ -248,7 +248,8 @@ impl Cluster {
     pub fn send_orders(&mut self) {
         for host in 0..self.hosts.len() {
             let order = self.order_of(host);
-            self.hosts[host].write_orders(order, self.migration.clone().filter(|_| host == self.record.primary));
+            let migration = if host == self.record.primary { self.migration.clone() } else { None };
+            self.hosts[host].write_orders(order, migration);
         }
     }
 

@@ -34,7 +34,9 @@ impl Disk {
     pub fn recover(&mut self) {
         let at = self.checkpoint.position;
         let behind = hard_state_after_snapshot(at, self.log.term_at(at.index), &self.log.hard_state);
-        if let Some(hard_state) = behind.filter(|_| self.installed) {
+        if self.installed
+            && let Some(hard_state) = behind
+        {
             self.log.restart(at, &hard_state);
         }
     }

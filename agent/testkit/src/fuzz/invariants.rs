@@ -116,8 +116,10 @@ impl Invariants {
     }
 
     fn check_one_leader_per_term(&mut self, status: &DriverStatus) {
-        let known = self.soft.and_then(|soft| soft.leader).filter(|_| self.term == status.term);
-        if let (Some(before), Some(now)) = (known, status.soft.leader) {
+        if self.term == status.term
+            && let Some(before) = self.soft.and_then(|soft| soft.leader)
+            && let Some(now) = status.soft.leader
+        {
             assert_eq!(before, now, "a second leader of term {}", status.term);
         }
         let leads = status.soft.role == Role::Leader;

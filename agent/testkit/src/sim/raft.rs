@@ -105,7 +105,7 @@ impl Replica {
     /// Returns the pending snapshot, once no write and no checkpoint is queued before it.
     #[inline]
     pub fn take_install(&mut self) -> Option<Install> {
-        self.installing.take_if(|_| self.writes.is_empty() && self.checkpointing.is_none())
+        if self.writes.is_empty() && self.checkpointing.is_none() { self.installing.take() } else { None }
     }
 
     /// Reports that the store holds the snapshot, and queues the reset of the WAL.

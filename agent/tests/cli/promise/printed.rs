@@ -60,7 +60,8 @@ async fn released_json_output_is_compatible() {
     let mut failed = Vec::new();
     let manifest = write(dir.path(), "manifest.json", r#"{ "version": 1, "vms": {} }"#);
     for (socket, name) in start_mock_agents(dir.path()).iter().zip(["<name>", ""]) {
-        for (subcommand, arguments) in JSON.iter().chain(JSON_IF_NONEMPTY.iter().filter(|_| !name.is_empty())) {
+        let extra = if name.is_empty() { &[] } else { JSON_IF_NONEMPTY };
+        for (subcommand, arguments) in JSON.iter().chain(extra) {
             let filled = arguments.iter().map(|argument| match *argument {
                 "NAME" => name,
                 "MANIFEST" => &manifest,

@@ -70,10 +70,7 @@ impl World {
         let agent = host.agent.as_mut().expect("the agent is running");
         let known = agent.assignment.0;
         let asks = agent.needs.is_none() && (agent.is_registered || skips_registration);
-        if asks {
-            agent.barrier.get_or_insert(request);
-        }
-        let barrier = agent.barrier.filter(|_| asks);
+        let barrier = if asks { Some(*agent.barrier.get_or_insert(request)) } else { None };
         if let Some(to) = self.random.one_of(&servers) {
             self.send(id, to, Message::GetAssignment { node, known });
             if let Some(request) = barrier {

@@ -179,7 +179,9 @@ impl World {
         let Some(server) = self.server(id) else { return };
         if server.leads() {
             server.propose(command, at);
-        } else if let Some(leader) = server.replica.driver.soft_state().leader.filter(|_| hops < 2) {
+        } else if hops < 2
+            && let Some(leader) = server.replica.driver.soft_state().leader
+        {
             let to = self.rafts[&(self.hosts[&id].epoch().tag, leader)];
             self.send(id, to, Message::Propose { command, hops: hops + 1 });
         }

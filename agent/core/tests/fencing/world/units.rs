@@ -158,8 +158,10 @@ impl World {
             process.hangs_at = now + process.watchdog;
             let hangs_at = process.hangs_at;
             let life = process.life;
-            let timeout = host.watchdog.timeout.filter(|_| pets && has_device);
-            if let Some(timeout) = timeout {
+            if pets
+                && has_device
+                && let Some(timeout) = host.watchdog.timeout
+            {
                 host.watchdog.fires_at = Some(now + timeout);
                 self.schedule(timeout, id, Event::WatchdogFires);
             }

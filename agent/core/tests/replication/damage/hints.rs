@@ -17,7 +17,11 @@ impl World {
     /// Takes the next step of the hint, which tries a current copy, an older one and a backup, in this order.
     pub(super) fn follow_hint(&mut self) {
         self.commit_all();
-        let Some(instance) = self.state.instances().get(&DB).filter(|_| self.has_missing_volumes()) else { return };
+        if !self.has_missing_volumes() {
+            return;
+        }
+
+        let Some(instance) = self.state.instances().get(&DB) else { return };
         let primary = instance.volumes_on().expect("the instance has volumes");
         let host = &self.hosts[index_of(primary)];
         let is_installing = |attempt| host.copy.is_some_and(|copy| copy.record.is_sealed(attempt) && !copy.is_damaged);

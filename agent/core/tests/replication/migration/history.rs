@@ -203,8 +203,10 @@ impl World {
 
     /// Suspends the instance on these hosts, unless their outage is short. The cluster continues before they resume.
     fn expire_leases(&mut self, hosts: Range<usize>, outage_rounds: u64) {
-        for host in hosts.filter(|_| outage_rounds > 1) {
-            self.fail(host, Part::Lease, outage_rounds + 3);
+        if outage_rounds > 1 {
+            for host in hosts {
+                self.fail(host, Part::Lease, outage_rounds + 3);
+            }
         }
     }
 

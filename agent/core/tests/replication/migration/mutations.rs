@@ -73,7 +73,7 @@ impl Mutation {
     pub fn change_order(self, node: NodeId, view: &State, order: Option<Order>) -> Option<Order> {
         let lost = view.migration(&DB).filter(|one| (one.from, one.phase) == (node, Phase::Activating));
         let release = lost.map(|one| Order { attempt: one.attempt, copy: one.copy, step: Step::Release });
-        order.or(release.filter(|_| self == Self::ReleasesAfterHandover))
+        if self == Self::ReleasesAfterHandover { order.or(release) } else { order }
     }
 
     /// Injects a bug into the actions of a host with this `view`.
@@ -88,10 +88,12 @@ impl Mutation {
             Self::StartsAfterReboot if host.process.is_none() && host.run.hold.is_none() => {
                 let is_copying =
                     view.migration(&DB).is_some_and(|one| (one.from, one.phase) == (host.id, Phase::Copying));
-                actions.extend(view.running_placement(&DB).filter(|_| is_copying).map(|placement| UnitAction {
-                    change: UnitChange::StartVm(placement.unit.clone(), placement.epoch, view.volumes_of(&DB)),
-                    reason: Reason::PlacedHere,
-                }));
+                if is_copying && let Some(placement) = view.running_placement(&DB) {
+                    actions.push(UnitAction {
+                        change: UnitChange::StartVm(placement.unit.clone(), placement.epoch, view.volumes_of(&DB)),
+                        reason: Reason::PlacedHere,
+                    });
+                }
             }
             _ => {}
         }

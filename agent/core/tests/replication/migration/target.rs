@@ -58,7 +58,11 @@ impl World {
     fn await_hypervisor(&mut self, host: usize, attempt: Attempt) -> Result<(), Failure> {
         let own = &self.hosts[host];
         let is_own = matches!(&own.run.hold, Some(Hold::Incoming(incoming)) if incoming.attempt == attempt);
-        match own.process.as_ref().filter(|_| is_own).map(|process| (process.id, &process.stage)) {
+        if !is_own {
+            return Ok(());
+        }
+
+        match own.process.as_ref().map(|process| (process.id, &process.stage)) {
             Some((id, Stage::Waiting { has_begun: false })) => {
                 self.migrator(host).process = Some(id);
                 self.publish(host, Report::Ready);
