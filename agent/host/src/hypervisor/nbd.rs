@@ -2,20 +2,20 @@
 //!
 //! It implements only the `fixed newstyle` handshake. Reads use simple replies, so holes and changes are found on other connections.
 
+pub mod protocol;
+
 use std::io::{self, Read as _, Write as _};
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
 
-const GREETING: &[u8; 16] = b"NBDMAGICIHAVEOPT";
+use self::protocol::{
+    GREETING_MAGIC, OPTION_EXPORT_NAME, OPTION_MAGIC, OPTION_SET_META_CONTEXT, OPTION_STRUCTURED_REPLY, REPLY_ACK,
+    REPLY_META_CONTEXT, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC,
+};
+
 /// `NBD_FLAG_C_FIXED_NEWSTYLE | NBD_FLAG_C_NO_ZEROES`.
 const CLIENT_FLAGS: u32 = 0b11;
-const EXPORT_NAME: u32 = 1;
-const STRUCTURED_REPLY: u32 = 8;
-const SET_META_CONTEXT: u32 = 10;
 const ALLOCATION_CONTEXT: &str = "base:allocation";
-/// The types of option replies.
-const ACK: u32 = 1;
-const META_CONTEXT: u32 = 4;
 /// `NBD_CMD_READ`, and `NBD_CMD_BLOCK_STATUS` with `NBD_CMD_FLAG_REQ_ONE`.
 const READ: u32 = 0;
 const BLOCK_STATUS: u32 = 8 << 16 | 7;
@@ -23,8 +23,6 @@ const STATE_ZERO: u32 = 2;
 const STATE_DIRTY: u32 = 1;
 /// The range of one request for the block status.
 const MAX_STATUS_BYTES: u32 = 0xffff_0000;
-const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x6744_6698;
 /// The start of a structured reply that has one chunk, of the type `NBD_REPLY_TYPE_BLOCK_STATUS`.
 const STATUS_REPLY: [u8; 8] = [0x66, 0x8e, 0x33, 0xef, 0, 1, 0, 5];
 
@@ -55,7 +53,7 @@ impl Export {
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply).map_err(explain_timeout)?;
         match number(&reply, 4).cast_signed() {
-            _ if number(&reply, 0) != REPLY => Err(io::ErrorKind::InvalidData.into()),
+            _ if number(&reply, 0) != SIMPLE_REPLY_MAGIC => Err(io::ErrorKind::InvalidData.into()),
             0 => self.stream.read_exact(chunk).map_err(explain_timeout),
             error => Err(io::Error::from_raw_os_error(error)),
         }
@@ -115,9 +113,9 @@ pub fn dirty_ranges(mut stream: UnixStream, name: &str, bitmap: &str) -> io::Res
 /// Performs the handshake for the block status in one context, and returns the size of the export.
 fn open_context(stream: &mut UnixStream, name: &str, context: &str) -> io::Result<u64> {
     greet(stream)?;
-    negotiate(stream, STRUCTURED_REPLY, &[])?;
+    negotiate(stream, OPTION_STRUCTURED_REPLY, &[])?;
     let query = [&counted(name)?[..], &1_u32.to_be_bytes(), &counted(context)?].concat();
-    negotiate(stream, SET_META_CONTEXT, &query)?;
+    negotiate(stream, OPTION_SET_META_CONTEXT, &query)?;
     choose_export(stream, name)
 }
 
@@ -140,16 +138,16 @@ fn block_status(stream: &mut UnixStream, range: Range<u64>) -> io::Result<(u64, 
 }
 
 fn greet(stream: &mut UnixStream) -> io::Result<()> {
-    let mut greeting = [0; GREETING.len() + 2];
+    let mut greeting = [0; GREETING_MAGIC.len() + 2];
     stream.read_exact(&mut greeting)?;
-    if !greeting.starts_with(GREETING) {
+    if !greeting.starts_with(GREETING_MAGIC) {
         return Err(io::ErrorKind::InvalidData.into());
     }
     stream.write_all(&CLIENT_FLAGS.to_be_bytes())
 }
 
 fn send_option(stream: &mut UnixStream, option: u32, data: &[u8]) -> io::Result<()> {
-    stream.write_all(&[&GREETING[8..], &option.to_be_bytes(), &length_of(data)?.to_be_bytes(), data].concat())
+    stream.write_all(&[OPTION_MAGIC, &option.to_be_bytes(), &length_of(data)?.to_be_bytes(), data].concat())
 }
 
 /// Sends an option, and waits until the server has accepted it. That may follow the description of one context.
@@ -160,8 +158,8 @@ fn negotiate(stream: &mut UnixStream, option: u32, data: &[u8]) -> io::Result<()
         stream.read_exact(&mut reply)?;
         io::copy(&mut (&*stream).take(number(&reply, 16).into()), &mut io::sink())?;
         match number(&reply, 12) {
-            ACK => return Ok(()),
-            META_CONTEXT => {}
+            REPLY_ACK => return Ok(()),
+            REPLY_META_CONTEXT => {}
             _ => break,
         }
     }
@@ -170,7 +168,7 @@ fn negotiate(stream: &mut UnixStream, option: u32, data: &[u8]) -> io::Result<()
 
 /// Ends the handshake, and returns the size of the export.
 fn choose_export(stream: &mut UnixStream, name: &str) -> io::Result<u64> {
-    send_option(stream, EXPORT_NAME, name.as_bytes())?;
+    send_option(stream, OPTION_EXPORT_NAME, name.as_bytes())?;
     let mut export = [0; 10];
     stream.read_exact(&mut export)?;
     Ok(u64::from_be_bytes(*export.first_chunk().expect("the reply has at least 8 bytes")))
@@ -179,7 +177,7 @@ fn choose_export(stream: &mut UnixStream, name: &str) -> io::Result<u64> {
 /// Sends a command, whose upper half is its flags. The cookie is always 0.
 fn send_request(stream: &mut UnixStream, command: u32, at: u64, length: u32) -> io::Result<()> {
     let fields =
-        [&REQUEST.to_be_bytes()[..], &command.to_be_bytes(), &[0; 8], &at.to_be_bytes(), &length.to_be_bytes()];
+        [&REQUEST_MAGIC.to_be_bytes()[..], &command.to_be_bytes(), &[0; 8], &at.to_be_bytes(), &length.to_be_bytes()];
     stream.write_all(&fields.concat())
 }
 

@@ -10,18 +10,14 @@ use std::thread;
 use rustix::net::Shutdown;
 
 use super::view::ViewLost;
+use crate::hypervisor::nbd::protocol::{
+    COMMAND_READ, GREETING, OPTION_EXPORT_NAME, OPTION_REPLY_MAGIC, REPLY_UNSUPPORTED, REQUEST_MAGIC,
+    SIMPLE_REPLY_MAGIC, field,
+};
 use crate::volumes::copy::Disk;
 
-/// The greeting, with `NBD_FLAG_FIXED_NEWSTYLE | NBD_FLAG_NO_ZEROES`.
-const GREETING: &[u8] = b"NBDMAGICIHAVEOPT\0\x03";
-const OPTION_EXPORT_NAME: u32 = 1;
-const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-const REPLY_UNSUPPORTED: u32 = 1 << 31 | 1;
 /// `NBD_FLAG_HAS_FLAGS | NBD_FLAG_READ_ONLY`.
 const EXPORT_FLAGS: u16 = 0b11;
-const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x6744_6698;
-const COMMAND_READ: u16 = 0;
 const EIO: u32 = 5;
 const MAX_OPTION_BYTES: usize = 8192;
 /// The protocol's default limit.
@@ -80,7 +76,8 @@ fn serve(mut client: &UnixStream, exports: &[Export]) -> io::Result<()> {
     loop {
         let mut request = [0; 28];
         client.read_exact(&mut request)?;
-        let is_read = field(&request, 0) == REQUEST.to_be_bytes() && field(&request, 6) == COMMAND_READ.to_be_bytes();
+        let is_read =
+            field(&request, 0) == REQUEST_MAGIC.to_be_bytes() && field(&request, 6) == COMMAND_READ.to_be_bytes();
         let at = u64::from_be_bytes(field(&request, 16));
         let bytes = u32::from_be_bytes(field(&request, 24)) as usize;
         if !is_read || bytes > MAX_READ_BYTES {
@@ -89,7 +86,7 @@ fn serve(mut client: &UnixStream, exports: &[Export]) -> io::Result<()> {
         let cookie: [u8; 8] = field(&request, 8);
         let mut data = vec![0; bytes];
         let error = if export.read(at, &mut data).is_ok() { 0 } else { EIO };
-        client.write_all(&[&REPLY.to_be_bytes()[..], &error.to_be_bytes(), &cookie].concat())?;
+        client.write_all(&[&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &error.to_be_bytes(), &cookie].concat())?;
         if error == 0 {
             client.write_all(&data)?;
         }
@@ -119,13 +116,9 @@ fn negotiate<'a>(mut client: &UnixStream, exports: &'a [Export]) -> io::Result<&
             return Ok(export);
         }
 
-        let refusal = [&OPTION_REPLY.to_be_bytes()[..], &option, &REPLY_UNSUPPORTED.to_be_bytes(), &[0; 4]];
+        let refusal = [&OPTION_REPLY_MAGIC.to_be_bytes()[..], &option, &REPLY_UNSUPPORTED.to_be_bytes(), &[0; 4]];
         client.write_all(&refusal.concat())?;
     }
-}
-
-fn field<const N: usize>(message: &[u8], at: usize) -> [u8; N] {
-    *message[at..].first_chunk().expect("the field is in the message")
 }
 
 #[cfg(test)]
@@ -180,7 +173,8 @@ mod tests {
         let disk: Box<dyn Disk + Send> = Box::new(ImageFile::new(tempfile::tempfile().unwrap()).unwrap());
         let exports =
             [Export { image: String::new(), bytes: 512, disk: Arc::new(Mutex::new(disk)), fault: <_>::default() }];
-        let valid = [&b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x010"[..], &REQUEST.to_be_bytes(), &[0; 23], &[1]].concat();
+        let valid =
+            [&b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x010"[..], &REQUEST_MAGIC.to_be_bytes(), &[0; 23], &[1]].concat();
         for _ in 0..2000 {
             let mut input = valid.clone();
             // A larger read would fill the socket.

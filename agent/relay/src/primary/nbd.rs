@@ -12,6 +12,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use blixard_host::account::AccountIds;
+use blixard_host::hypervisor::nbd::protocol::{
+    COMMAND_DISCONNECT, COMMAND_TRIM, COMMAND_WRITE, COMMAND_WRITE_ZEROES, GREETING, INFO_BLOCK_SIZE, INFO_EXPORT,
+    OPTION_GO, OPTION_REPLY_MAGIC, REPLY_ACK, REPLY_INFO, REPLY_UNSUPPORTED, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC, field,
+};
 use blixard_host::import::FIRMWARE_VARIABLES;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
@@ -22,23 +26,8 @@ use crate::mailbox::wait;
 use crate::qemu::NBD_SOCKET;
 use crate::wire::{Extent, ImageSpec, MAX_PAYLOAD_BYTES};
 
-/// The greeting, with `NBD_FLAG_FIXED_NEWSTYLE | NBD_FLAG_NO_ZEROES`.
-const GREETING: &[u8] = b"NBDMAGICIHAVEOPT\0\x03";
-const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-const OPTION_GO: u32 = 7;
-const REPLY_ACK: u32 = 1;
-const REPLY_INFO: u32 = 3;
-const REPLY_UNSUPPORTED: u32 = 1 << 31 | 1;
-const INFO_EXPORT: u16 = 0;
-const INFO_BLOCK_SIZE: u16 = 3;
 /// `NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_TRIM | NBD_FLAG_SEND_WRITE_ZEROES`.
 const EXPORT_FLAGS: u16 = 1 | 1 << 5 | 1 << 6;
-const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x6744_6698;
-const COMMAND_WRITE: u16 = 1;
-const COMMAND_DISCONNECT: u16 = 2;
-const COMMAND_TRIM: u16 = 4;
-const COMMAND_WRITE_ZEROES: u16 = 6;
 const REQUEST_BYTES: usize = 28;
 const MAX_OPTIONS: usize = 8;
 const MAX_OPTION_BYTES: u32 = 8192;
@@ -256,7 +245,8 @@ fn read_option(socket: &mut Timed<'_>) -> io::Result<(u32, Vec<u8>)> {
 fn option_reply(option: u32, kind: u32, parts: &[&[u8]]) -> Vec<u8> {
     let data = parts.concat();
     let bytes = u32::try_from(data.len()).expect("replies are small");
-    [&OPTION_REPLY.to_be_bytes()[..], &option.to_be_bytes(), &kind.to_be_bytes(), &bytes.to_be_bytes(), &data].concat()
+    [&OPTION_REPLY_MAGIC.to_be_bytes()[..], &option.to_be_bytes(), &kind.to_be_bytes(), &bytes.to_be_bytes(), &data]
+        .concat()
 }
 
 /// Encodes the replies that accept `NBD_OPT_GO`: the image's size and flags, the block sizes, and the acknowledgement.
@@ -280,10 +270,10 @@ fn decode_request(header: &[u8; REQUEST_BYTES], image: usize, spec: &ImageSpec) 
     let bytes = u64::from(u32::from_be_bytes(field(header, 24)));
 
     let kind = match (magic, command) {
-        (REQUEST, COMMAND_WRITE) if bytes <= MAX_PAYLOAD_BYTES.into() => Kind::Data,
-        (REQUEST, COMMAND_DISCONNECT) => return Ok(None),
-        (REQUEST, COMMAND_TRIM) => Kind::Discard,
-        (REQUEST, COMMAND_WRITE_ZEROES) => Kind::Zeros,
+        (REQUEST_MAGIC, COMMAND_WRITE) if bytes <= MAX_PAYLOAD_BYTES.into() => Kind::Data,
+        (REQUEST_MAGIC, COMMAND_DISCONNECT) => return Ok(None),
+        (REQUEST_MAGIC, COMMAND_TRIM) => Kind::Discard,
+        (REQUEST_MAGIC, COMMAND_WRITE_ZEROES) => Kind::Zeros,
         _ => return Err(invalid()),
     };
     if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > spec.bytes) {
@@ -294,13 +284,9 @@ fn decode_request(header: &[u8; REQUEST_BYTES], image: usize, spec: &ImageSpec) 
 
 fn reply_to(ticket: Ticket) -> [u8; 16] {
     let mut reply = [0; 16];
-    reply[..4].copy_from_slice(&REPLY.to_be_bytes());
+    reply[..4].copy_from_slice(&SIMPLE_REPLY_MAGIC.to_be_bytes());
     reply[8..].copy_from_slice(&ticket.cookie);
     reply
-}
-
-fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    *bytes[at..].first_chunk().expect("the header has this field")
 }
 
 impl Client {
@@ -411,7 +397,8 @@ mod tests {
         let (socket, mut qemu) = UnixStream::pair().unwrap();
         server.clients.insert(0, Client::new(socket, 1));
         let mut write = |server: &mut Server, offset: u64, byte: u8| {
-            let header = [&REQUEST.to_be_bytes()[..], &[0, 0, 0, 1], &[0; 8], &offset.to_be_bytes(), &[0, 0, 2, 0]];
+            let header =
+                [&REQUEST_MAGIC.to_be_bytes()[..], &[0, 0, 0, 1], &[0; 8], &offset.to_be_bytes(), &[0, 0, 2, 0]];
             qemu.write_all(&[header.concat(), vec![byte; SECTOR_BYTES]].concat()).unwrap();
             let mut passed = None;
             server.receive(|ticket, _, _| passed = Some(ticket));
