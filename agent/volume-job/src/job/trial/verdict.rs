@@ -9,8 +9,15 @@ use blixard_sys::ErrorText;
 
 use crate::error::{CopyError, JobError};
 
-/// Whether a copy has become ready and stayed so. The outer error is why it has not started, or has ended early.
-pub type Boot = Result<Result<(), Failure>, JobError>;
+/// The result of booting a copy. The error is why it has not started, or has ended early.
+pub type Boot = Result<Readiness, JobError>;
+
+/// Whether a copy has become ready and stayed so.
+#[derive(PartialEq, Eq, Debug)]
+pub enum Readiness {
+    Ready,
+    Failed(Failure),
+}
 
 #[derive(PartialEq, Eq, Debug)]
 pub enum Verdict {
@@ -23,8 +30,8 @@ pub enum Verdict {
 /// Returns the result of a boot, if `report` ends it.
 pub fn boot_result(report: Report) -> Option<Boot> {
     match report {
-        Report::Ready => Some(Ok(Ok(()))),
-        Report::Unready(failure) | Report::Exited(failure) => Some(Ok(Err(failure))),
+        Report::Ready => Some(Ok(Readiness::Ready)),
+        Report::Unready(failure) | Report::Exited(failure) => Some(Ok(Readiness::Failed(failure))),
         Report::Unchecked => Some(Err(CopyError::NoCheck.into())),
         _ => None,
     }
@@ -33,8 +40,8 @@ pub fn boot_result(report: Report) -> Option<Boot> {
 /// Judges the boot of a new system with the present data.
 pub fn of_rehearsal(boot: Boot, boot_control: impl FnOnce() -> Boot) -> Result<Verdict, JobError> {
     let failure = match boot {
-        Ok(Ok(())) => return Ok(Verdict::Passed),
-        Ok(Err(failure)) => failure,
+        Ok(Readiness::Ready) => return Ok(Verdict::Passed),
+        Ok(Readiness::Failed(failure)) => failure,
         Err(error) if error.lacks_volume() => return Ok(failed(ErrorText::of(&error).message)),
         Err(error) => return Err(error),
     };
@@ -51,8 +58,8 @@ pub fn of_rehearsal(boot: Boot, boot_control: impl FnOnce() -> Boot) -> Result<V
 /// Judges the boot of a backup with the current system.
 pub fn of_boot_test(boot: Boot, boot_control: impl FnOnce() -> Boot) -> Result<Verdict, JobError> {
     match boot {
-        Ok(Ok(())) => Ok(Verdict::Passed),
-        Ok(Err(failure)) => compare(&failure, boot_control()),
+        Ok(Readiness::Ready) => Ok(Verdict::Passed),
+        Ok(Readiness::Failed(failure)) => compare(&failure, boot_control()),
         Err(JobError::Copy(CopyError::Lost(lost @ ViewLost::Unreadable { .. }))) => Ok(failed(lost.to_string())),
         Err(JobError::Operation(damage @ OperationError::Damaged { .. })) => Ok(failed(ErrorText::of(&damage).message)),
         Err(error) => Err(error),
@@ -62,7 +69,7 @@ pub fn of_boot_test(boot: Boot, boot_control: impl FnOnce() -> Boot) -> Result<V
 /// Judges `failure` by the boot of its control.
 fn compare(failure: &Failure, control: Boot) -> Result<Verdict, JobError> {
     match control {
-        Ok(Err(control)) if failure.is_explained_by(&control) => Ok(Verdict::ControlFailed(control)),
+        Ok(Readiness::Failed(control)) if failure.is_explained_by(&control) => Ok(Verdict::ControlFailed(control)),
         Ok(_) => Ok(Verdict::Failed(failure.clone())),
         Err(error) if error.is_cancellation() => Err(error),
         Err(error) => {

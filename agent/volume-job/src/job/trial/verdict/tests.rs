@@ -63,9 +63,9 @@ fn interruptions() -> Vec<JobError> {
 #[test]
 fn a_boot_ends_when_its_guest_is_ready_is_unready_or_exits() {
     let result = |report| boot_result(report).map(Result::unwrap);
-    assert_eq!(result(Report::Ready), Some(Ok(())));
-    assert_eq!(result(Report::Unready(unready(&["db"]))), Some(Err(unready(&["db"]))));
-    assert_eq!(result(Report::Exited(unready(&[]))), Some(Err(unready(&[]))));
+    assert_eq!(result(Report::Ready), Some(Readiness::Ready));
+    assert_eq!(result(Report::Unready(unready(&["db"]))), Some(Readiness::Failed(unready(&["db"]))));
+    assert_eq!(result(Report::Exited(unready(&[]))), Some(Readiness::Failed(unready(&[]))));
     for report in [Report::Started { has_network: true }, Report::Listening, Report::Waiting("refused".to_owned())] {
         assert_eq!(result(report), None);
     }
@@ -79,7 +79,7 @@ fn a_guest_without_a_readiness_check_neither_passes_nor_fails() {
 #[test]
 fn a_ready_copy_passes_without_a_control() {
     for judge in BOTH {
-        assert_eq!(judge(Ok(Ok(())), None), Ok(Verdict::Passed));
+        assert_eq!(judge(Ok(Readiness::Ready), None), Ok(Verdict::Passed));
     }
 }
 
@@ -87,7 +87,10 @@ fn a_ready_copy_passes_without_a_control() {
 fn a_failure_counts_if_the_control_is_ready() {
     for judge in BOTH {
         for failure in [unready(&[]), unready(&["db"])] {
-            assert_eq!(judge(Ok(Err(failure.clone())), Some(Ok(Ok(())))), Ok(Verdict::Failed(failure)));
+            assert_eq!(
+                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(Readiness::Ready))),
+                Ok(Verdict::Failed(failure))
+            );
         }
     }
 }
@@ -100,7 +103,10 @@ fn a_failure_counts_if_it_has_a_failed_unit_that_the_control_lacks() {
             (unready(&["db"]), unready_control(&["acme"])),
             (unready(&["acme", "db"]), unready_control(&["acme"])),
         ] {
-            assert_eq!(judge(Ok(Err(failure.clone())), Some(Ok(Err(control)))), Ok(Verdict::Failed(failure)));
+            assert_eq!(
+                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(Readiness::Failed(control)))),
+                Ok(Verdict::Failed(failure))
+            );
         }
     }
 }
@@ -113,14 +119,17 @@ fn a_failure_proves_nothing_if_the_control_has_all_of_its_failed_units() {
             (unready(&["acme"]), unready_control(&["acme", "ntp"])),
             (unready(&[]), unready_control(&[])),
         ] {
-            assert_eq!(judge(Ok(Err(failure)), Some(Ok(Err(control.clone())))), Ok(Verdict::ControlFailed(control)));
+            assert_eq!(
+                judge(Ok(Readiness::Failed(failure)), Some(Ok(Readiness::Failed(control.clone())))),
+                Ok(Verdict::ControlFailed(control))
+            );
         }
     }
 }
 
 #[test]
 fn a_control_that_cannot_boot_fails_a_rehearsal_but_leaves_a_backup_untested() {
-    let boot = || Ok(Err(unready(&["db"])));
+    let boot = || Ok(Readiness::Failed(unready(&["db"])));
     let control = || Some(Err(CopyError::NoVolumes.into()));
     let reason = "the copy is not ready; the control was not booted: its volumes are not on this host".to_owned();
 
@@ -131,7 +140,10 @@ fn a_control_that_cannot_boot_fails_a_rehearsal_but_leaves_a_backup_untested() {
 #[test]
 fn a_cancellation_during_the_control_leaves_no_verdict() {
     for judge in BOTH {
-        assert_eq!(judge(Ok(Err(unready(&["db"]))), Some(Err(cancelled()))), Err(cancelled().to_string()));
+        assert_eq!(
+            judge(Ok(Readiness::Failed(unready(&["db"]))), Some(Err(cancelled()))),
+            Err(cancelled().to_string())
+        );
     }
 }
 
@@ -182,7 +194,7 @@ fn a_backup_that_cannot_be_read_fails_without_a_control_and_needs_a_verification
 #[test]
 fn unreadable_present_data_is_blamed_on_neither_the_new_system_nor_the_backup() {
     assert_eq!(rehearsal(Err(unreadable()), None), Err(unreadable().to_string()));
-    assert!(boot_test(Ok(Err(unready(&["db"]))), Some(Err(unreadable()))).is_err());
+    assert!(boot_test(Ok(Readiness::Failed(unready(&["db"]))), Some(Err(unreadable()))).is_err());
 }
 
 #[test]
