@@ -147,13 +147,15 @@ impl Service<'_> {
         let mut facts = Facts::read(&directory, self.options).map_err(NetworkServiceError::Facts)?;
         let readings = self.jobs.counters.output();
         let silent = Silent { to_clients: readings.unresponsive.clone(), to_probes: self.jobs.probes.output() };
+
         let mut plan = Plan::new(directory, &facts, &silent);
         let networks = self.networks.apply(&plan, &mut self.tables, &mut self.steps);
         if !plan.links.is_empty() {
-            // Rules and DNS need the indexes of new links.
+            // Rules and DNS refer to links by index, which a new link has only now. So the plan is computed again.
             facts.links = Links::read().map_err(NetworkServiceError::Facts)?;
             plan = Plan::new(plan.directory, &facts, &silent);
         }
+
         let endpoint = self.networks.endpoint(self.status.endpoint);
         let mut status = NetworkStatus {
             updated_at,
@@ -172,6 +174,7 @@ impl Service<'_> {
         let taps = TapPlan::new(&plan, &facts, &self.guests.ports);
         self.jobs.serve_names(&taps.dns);
         status.dns_error = self.jobs.dnsmasq.output().and_then(|failure| taps.dns.current_error(failure));
+
         self.add_observations(&plan, readings, &mut status);
         self.filter_taps(&taps, status);
         let tap_faults = self.attachments.apply(&self.guests.installed, &taps.hairpin_taps, &mut self.steps);
