@@ -28,6 +28,12 @@ fn predictions_hold_in_rare_histories_with_affinity_and_preemption() {
     }
 }
 
+/// In this history, a halted rollout keeps a runner that an instance of another VM already runs.
+#[test]
+fn an_instance_that_cannot_get_its_runner_back_is_a_predicted_outage() {
+    check(simulate_with_rules, 1_000);
+}
+
 mod with_rules {
     use super::{SEEDS_WITH_RULES, assert_coverage, check, simulate_with_rules};
 

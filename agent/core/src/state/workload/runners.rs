@@ -109,7 +109,9 @@ impl State {
             return None;
         }
         let runner = spec.runners.get(usize::from(id.replica))?;
-        if self.placement(id).is_some_and(|placement| placement.unit.runner == *runner) {
+        // An instance keeps the runner that it has. After a failover it has none, and must wait like any other.
+        let has_runner = self.placement(id).is_some_and(|placement| placement.unit.runner == *runner);
+        if has_runner && !self.is_fenced_with(id, lost) {
             return None;
         }
 
