@@ -99,7 +99,8 @@ impl State {
             cluster: true,
             nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(peers.iter().copied()).collect(),
             node_liveness: peers,
-            node_infos: targets,
+            // Its own resources limit its test copies.
+            node_infos: targets.into_iter().chain([node]).collect(),
             instances: instances.cloned().collect(),
             saved_files: self.placed_on(node).filter(|id| self.saved_files.contains_key(*id)).cloned().collect(),
             traces: self.placed_on(node).filter(|id| self.traces.contains_key(*id)).cloned().collect(),
@@ -196,6 +197,7 @@ mod tests {
             assert_eq!(actions, reconcile(node, full_state, &observed, &attempts));
             assert_eq!(report(node, &own, &observed, &attempts), report(node, full_state, &observed, &attempts));
             assert_eq!(own.nodes()[&node].leaving, full_state.nodes()[&node].leaving);
+            assert_eq!((own.node_info(node), own.used(node)), (full_state.node_info(node), full_state.used(node)));
             let servers = |state: &State| state.servers().map(|(id, node)| (*id, node.raft)).collect::<Vec<_>>();
             assert_eq!(servers(&own), servers(full_state));
             assert_eq!(
