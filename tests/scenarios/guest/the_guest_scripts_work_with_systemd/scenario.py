@@ -30,8 +30,7 @@ def check(*ignored):
 
 
 def assert_broken(fault):
-    code, reason = check()
-    assert code == BROKEN and reason.startswith(f"{fault} ("), (code, reason)
+    assert check() == (BROKEN, fault), check()
 
 
 with subtest("a guest is ready once default.target is reached"):
@@ -59,6 +58,7 @@ with subtest("a failed timer job or one-off command does not affect readiness"):
 
 with subtest("a failed service is named, unless it is ignored"):
     install("app", "ExecStart=sleep infinity")
+    start("app", "running")
     install("database", "ExecStart=false", wanted_by="app.service")
     start("database", "failed")
     assert_broken("database.service failed")
@@ -75,7 +75,8 @@ with subtest("a live switch fails for the same units"):
     code, output = run(switch)
     assert (code, output.splitlines()[-1]) == (4, "the following units failed: database.service"), output
     assert run(f"IGNORED=database.service {switch}")[0] == 0
-    alpha.succeed("systemctl reset-failed database.service", "rm -r /run/systemd/system/app.service.wants")
+    alpha.succeed("systemctl stop app.service", "systemctl reset-failed database.service",
+                  "rm -r /run/systemd/system/app.service.wants")
 
 with subtest("a service that waits for its restart is in a crash loop"):
     install("app", "ExecStart=false\nRestart=always\nRestartSec=1d", wanted_by=None)
