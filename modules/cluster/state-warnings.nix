@@ -32,9 +32,8 @@ let
       # A scratch volume, or keeping only a part of the directory, is a decision too.
       isDecided = path: persists path || any (other: isWithin other path || isWithin path other) declared;
       outermost = paths: filter (path: !any (other: other != path && isWithin other path) paths) paths;
-      lost = outermost (
-        filter (path: !isDecided path) (import ../guest/data-directories.nix { inherit lib; } vm.evaluated)
-      );
+      paths = lib.unique (lib.catAttrs "path" (filter (each: !each.isSecondary) vm.dataDirectories));
+      lost = outermost (filter (path: !isDecided path) paths);
       # One volume at /var/lib also keeps the user ids.
       mountPoints = lib.unique (map (path: if isWithin "/var/lib" path then "/var/lib" else path) lost);
       images = lib.subtractLists (lib.catAttrs "image" microvm.volumes) (

@@ -135,6 +135,15 @@ in
       default = lib.optionals fromGuest (lib.filter isPersistent guest.microvm.volumes);
       description = "The guest's volumes whose data outlives a run.";
     };
+    dataDirectories = mkOption {
+      type = types.listOf types.raw;
+      internal = true;
+      readOnly = true;
+      default = lib.optionals fromGuest (
+        import ../guest/data-directories.nix { inherit lib; } config.evaluated
+      );
+      description = "The directories in which the guest's services keep data.";
+    };
     ownVolumes = mkOption {
       type = types.listOf types.raw;
       internal = true;

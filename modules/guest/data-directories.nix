@@ -1,4 +1,5 @@
-# The directories in which a guest's services keep data that they cannot recreate.
+# The directories in which a guest's services keep data that they cannot recreate, as a list of { unit, path, configured }.
+# An option such as dataDir names a configured one. It is listed in addition to the unit's state directories, and then `isSecondary`.
 { lib }:
 { config, options, ... }:
 let
@@ -81,44 +82,55 @@ let
       root = if isDynamic then "/var/lib/private" else "/var/lib";
       entries = lib.remove "" (lib.splitString " " (toString serviceConfig.StateDirectory or ""));
       working = lib.removePrefix "-" (toString serviceConfig.WorkingDirectory or "");
+      configured = map (path: directory name path // { configured = true; }) (configuredFor name);
     in
     # The most reliable source first.
-    lib.findFirst (directories: directories != [ ])
-      [ ]
-      [
-        # The name of a symlink may follow a colon.
-        (map (entry: "${root}/${lib.head (lib.splitString ":" entry)}") entries)
-        (configuredFor name)
-        (optional (lib.hasPrefix "/var/lib/" working) working)
-        (homesOf serviceConfig.User or "")
-      ];
+    if entries != [ ] then
+      # The name of a symlink may follow a colon.
+      map (entry: directory name "${root}/${lib.head (lib.splitString ":" entry)}") entries
+      ++ map (each: each // { isSecondary = true; }) configured
+    else if configured != [ ] then
+      configured
+    else if lib.hasPrefix "/var/lib/" working then
+      [ (directory name working) ]
+    else
+      map (directory name) (homesOf serviceConfig.User or "");
+
+  directory = name: path: {
+    unit = "${name}.service";
+    path = lib.removeSuffix "/" (toString path);
+    configured = false;
+    isSecondary = false;
+  };
 
   # These follow none of the conventions above.
   undeclared =
     optional virtualisation.docker.enable (
-      virtualisation.docker.daemon.settings.data-root or "/var/lib/docker"
+      directory "docker" (virtualisation.docker.daemon.settings.data-root or "/var/lib/docker")
     )
     ++ optional virtualisation.podman.enable (
-      virtualisation.containers.storage.settings.storage.graphroot or "/var/lib/containers/storage"
+      directory "podman" (
+        virtualisation.containers.storage.settings.storage.graphroot or "/var/lib/containers/storage"
+      )
     )
-    ++ optional services.k3s.enable "/var/lib/rancher"
-    ++ optional services.mongodb.enable services.mongodb.dbpath
-    ++ optional services.nextcloud.enable services.nextcloud.datadir
-    ++ optional services.tailscale.enable "/var/lib/tailscale";
+    ++ optional services.k3s.enable (directory "k3s" "/var/lib/rancher")
+    ++ optional services.mongodb.enable (directory "mongodb" services.mongodb.dbpath)
+    ++ optional services.nextcloud.enable (directory "nextcloud-setup" services.nextcloud.datadir)
+    ++ optional services.tailscale.enable (directory "tailscaled" "/var/lib/tailscale");
 
   # The guest's own directories that containers write to. Sockets and settings are mounted in the same way.
   ofContainer =
-    container:
-    filter isData (
-      map (mount: lib.head (lib.splitString ":" mount)) (
-        filter (mount: builtins.match "[^:]*|.*[:,]ro(,.*)?" mount == null) container.volumes
+    name: container:
+    map (directory container.serviceName or "${virtualisation.oci-containers.backend}-${name}") (
+      filter isData (
+        map (mount: lib.head (lib.splitString ":" mount)) (
+          filter (mount: builtins.match "[^:]*|.*[:,]ro(,.*)?" mount == null) container.volumes
+        )
       )
     );
 in
 lib.unique (
-  map (path: lib.removeSuffix "/" (toString path)) (
-    undeclared
-    ++ lib.concatLists (lib.mapAttrsToList ofUnit units)
-    ++ lib.concatMap ofContainer (lib.attrValues virtualisation.oci-containers.containers)
-  )
+  undeclared
+  ++ lib.concatLists (lib.mapAttrsToList ofUnit units)
+  ++ lib.concatLists (lib.mapAttrsToList ofContainer virtualisation.oci-containers.containers)
 )

@@ -25,10 +25,14 @@ in
       config.programs.ssh.package
       pkgs.iproute2
     ];
+    # For the store of a pinned VM, whose runner brings no daemon.
+    environment.BLIXARD_VIRTIOFSD = lib.getExe pkgs.virtiofsd;
     serviceConfig = confined // {
       Type = "notify";
       ExecStart = "${lib.getExe cfg.package} gate trial --dnsmasq ${pkgs.dnsmasq}/bin/dnsmasq %i";
-      # Nothing of a copy is kept, so it needs no shutdown.
+      # The output is the guest's console, which must not choose a priority.
+      SyslogLevelPrefix = false;
+      # The sandbox itself shuts down a guest whose data is still needed.
       KillSignal = "SIGKILL";
       SuccessExitStatus = "SIGKILL";
       UMask = "0077";

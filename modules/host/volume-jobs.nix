@@ -16,6 +16,8 @@ let
 
   writable = [
     "-/run/blixard/volume-jobs"
+    # For removing the limits of a test copy (system.control) with the copy.
+    "/run/systemd"
     cfg.settings.node.data_dir
   ];
 

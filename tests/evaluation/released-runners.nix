@@ -178,6 +178,22 @@ let
       };
     };
 
+  # The upgrade notes announce two changes for guests with the guest module: its readiness check, and a list of data directories.
+  # Both sides of their comparison get the released check and an empty list.
+  hasGuestModule =
+    name:
+    lib.elem name [
+      "private"
+      "web"
+    ];
+  hostOf = name: if hasGuestModule name then hostWith (released + "/guest") else host;
+  withAnnouncedChanges =
+    name: guest:
+    if hasGuestModule name then
+      guest.extendModules { modules = [ { microvm.binScripts.blixard-data-directories = ""; } ]; }
+    else
+      guest;
+
   releasedRunners =
     name:
     let
@@ -187,7 +203,9 @@ let
       vm = cfg.vms.${name};
     in
     if vm.image == null then
-      guests.buildRunners name (vm // { evaluated = guests.evaluate name vm; })
+      guests.buildRunners name (
+        vm // { evaluated = withAnnouncedChanges name (guests.evaluate name vm); }
+      )
     else
       images.buildRunners name vm;
 
@@ -201,7 +219,8 @@ let
   checkRunners =
     name:
     if
-      map toString host.services.blixard.vms.${name}.runners == map toString (releasedRunners name)
+      map toString (hostOf name).services.blixard.vms.${name}.runners
+      == map toString (releasedRunners name)
     then
       runCommand "released-runners-${name}" { } "touch $out"
     else

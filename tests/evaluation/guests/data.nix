@@ -5,6 +5,17 @@ let
   database.services.postgresql.enable = true;
   mounted = mountPoint: { microvm.volumes = [ (volume "state.img" // { inherit mountPoint; }) ]; };
   app = serviceConfig: { systemd.services.app = { inherit serviceConfig; }; };
+  listed =
+    replica:
+    map (line: builtins.fromJSON (lib.removePrefix "#: directory " line)) (
+      lib.init (lib.splitString "\n" replica.binScripts.blixard-data-directories)
+    );
+  lists =
+    replica: unit: path: persistent:
+    lib.elem {
+      inherit unit path persistent;
+      configured = true;
+    } (listed replica);
   caddy = site: {
     services.caddy = {
       enable = true;
@@ -17,11 +28,37 @@ in
     vm.config = database;
     warned = ''{ image = "state.img"; mountPoint = "/var/lib"; size = 10240; }'';
   };
-  "a database on a volume".vm.config = database // mounted "/var/lib/postgresql";
+  "a database on a volume" = {
+    vm.config =
+      lib.recursiveUpdate database { services.postgresql.dataDir = "/var/lib/db"; } // mounted "/var/lib";
+    holds = { replica, ... }: lists replica "postgresql.service" "/var/lib/db" true;
+  };
+  "the directory of a database has its major version" = {
+    vm.config = database // mounted "/var/lib/postgresql";
+    holds =
+      { guest, replica, ... }:
+      lists replica "postgresql.service"
+        "/var/lib/postgresql/${guest.services.postgresql.package.psqlSchema}"
+        true;
+  };
+  "DynamicUser does not change a listed directory" = {
+    vm.config =
+      app {
+        DynamicUser = true;
+        StateDirectory = "app";
+      }
+      // mounted "/var/lib";
+    holds = { replica, ... }: lib.catAttrs "path" (listed replica) == [ "/var/lib/app" ];
+  };
+  "a volume without services" = {
+    vm.config = mounted "/srv";
+    holds = { replica, ... }: !(replica.binScripts ? blixard-data-directories);
+  };
   "a database beside a volume" = {
     vm.config =
       lib.recursiveUpdate database { services.postgresql.dataDir = "/srv/db"; } // mounted "/var/lib";
     warned = ''image = "state-2.img"; mountPoint = "/srv/db"'';
+    holds = { replica, ... }: lists replica "postgresql.service" "/srv/db" false;
   };
   "a stateless database".vm = {
     stateless = true;
