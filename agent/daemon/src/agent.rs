@@ -294,7 +294,7 @@ pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> 
         vms: account(&config.vms.user, &config.vms.group),
         tasks: account(config.tasks.user(), &config.tasks.group),
         bridge: config.vms.bridge.clone(),
-        control_dir: PathBuf::from(systemd::CONTROL_DIR),
+        control_dir: PathBuf::from(blixard_host::run_dir::CONTROL_DIR),
         backups: config.backups.schedule(),
     };
     let list = config.manifest.as_ref().and_then(|manifest| manifest.store_paths.clone());

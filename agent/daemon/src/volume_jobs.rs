@@ -12,7 +12,7 @@
 
 mod events;
 pub mod host;
-mod memory;
+pub(crate) mod memory;
 pub mod plan;
 pub(crate) mod queued_backups;
 pub mod retry;

@@ -68,6 +68,18 @@ const ACTIONS = {
     risk: "As in a power failure, the guests lose all data that they have not written to disk.",
     plan: "optional",
   },
+  update: {
+    title: "Update",
+    call: "SteerRollout",
+    effect: "The VM will be updated to its latest configuration, one instance at a time.",
+  },
+  "roll-back": {
+    title: "Roll back",
+    call: "SteerRollout",
+    effect:
+      "The VM will return to its previous configuration, one instance at a time. " +
+      "Volumes keep their present data, which the new guest may have changed.",
+  },
   snapshot: {
     title: "Take snapshot",
     call: "StartVolumeJob",
@@ -122,4 +134,15 @@ export const instanceSubject = (instance) => ({ label: instance, fields: { insta
 export function actionButton(name, subjects, label = ACTIONS[name].title) {
   const open = () => openDialog({ name, action: ACTIONS[name], subjects });
   return isAllowed(name) && html`<button key=${label} disabled=${!subjects.length} onClick=${open}>${label}</button>`;
+}
+
+/** Renders the buttons that a VM's unfinished update allows. @param {{vm: string, state: string} | undefined} rollout */
+export function rolloutButtons(rollout) {
+  if (!rollout) return null;
+  const subjects = [vmSubject(rollout.vm)];
+  return [
+    ["waiting", "on-restart"].includes(rollout.state) && actionButton("update", subjects),
+    ["halted", "returned"].includes(rollout.state) && actionButton("update", subjects, "Retry update"),
+    ["going", "halted"].includes(rollout.state) && actionButton("roll-back", subjects),
+  ];
 }

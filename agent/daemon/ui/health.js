@@ -19,11 +19,16 @@ export const toneOf = (word) => TONES[word] ?? "idle";
 /** @param {Instance} instance */
 export const hasCrashed = (instance) => instance.state === "starting" && instance.restarts > instance.earlier_restarts;
 
-/** @param {Instance} instance */
-export const instanceTone = (instance) => (hasCrashed(instance) ? "bad" : toneOf(instance.state));
+/** A guest in a crash loop is running for some of the time. @param {Instance} instance */
+export const stateOf = (instance) =>
+  instance.is_in_crash_loop && instance.state === "running" ? "crash loop" : instance.state;
 
 /** @param {Instance} instance */
-export const isUnhealthy = (instance) => ["bad", "busy"].includes(toneOf(instance.state));
+export const instanceTone = (instance) =>
+  hasCrashed(instance) || stateOf(instance) === "crash loop" ? "bad" : toneOf(instance.state);
+
+/** @param {Instance} instance */
+export const isUnhealthy = (instance) => ["bad", "busy"].includes(instanceTone(instance));
 
 /** @param {Instance[]} instances */
 export const unhealthyFirst = (instances) =>

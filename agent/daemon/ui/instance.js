@@ -1,6 +1,6 @@
 // The instance view: its state and the reason for it, its log, usage, restore points, consoles and history.
 
-import { actionButton, instanceSubject, vmSubject } from "./actions.js";
+import { actionButton, instanceSubject, rolloutButtons, vmSubject } from "./actions.js";
 import { addressesOf, cluster, mayCall, networksOf } from "./cluster.js";
 import {
   badge,
@@ -19,7 +19,7 @@ import {
 } from "./components.js";
 import { Console } from "./console.js";
 import { bytes, count, duration, MIB, size } from "./format.js";
-import { hasCrashed, instanceTone } from "./health.js";
+import { hasCrashed, instanceTone, stateOf } from "./health.js";
 import { Log } from "./log.js";
 import { problemsOf, services } from "./overview.js";
 import { recovery } from "./recovery.js";
@@ -31,6 +31,7 @@ const MAX_NAMED = 8;
 /** @type {Record<string, string>} */
 const HEALTH = {
   running: "running, no failing checks",
+  "crash loop": "running now, but its guest keeps exiting",
   starting: "not ready yet",
   unready: "running, but its readiness check fails",
   suspended: "suspended, because the host has no lease",
@@ -81,11 +82,12 @@ export function InstanceView({ name }) {
 function summary(shown) {
   const { name, vm, node, state, volumes_host } = shown;
   return html`
-    ${badge(instanceTone(shown), state)}
+    ${badge(instanceTone(shown), stateOf(shown))}
     ${node && html`<span>on ${hostLink(node)}, for ${since(shown.since)}</span>`}
     <div class="row last">
       ${node && actionButton("restart", [instanceSubject(name)])}
       ${(node || volumes_host) && actionButton("move", [instanceSubject(name)])}
+      ${rolloutButtons(cluster.status?.rollouts.find((rollout) => rollout.vm === vm))}
       ${["stopped", "failed"].includes(state) && actionButton("start", [vmSubject(vm)])}
       ${(node || state !== "stopped") && actionButton("stop", [vmSubject(vm)])}
       ${node && state !== "unknown" && actionButton("force-off", [vmSubject(vm)])}
@@ -125,7 +127,7 @@ function about(shown, details) {
     shown.disk_iops && `${shown.disk_iops} IOPS`,
   ];
   const all = facts({
-    Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[shown.state],
+    Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[stateOf(shown)],
     Restarts: shown.restarts,
     Addresses: addressesOf(shown).join(", "),
     Networks: networksOf(shown),
@@ -140,6 +142,7 @@ function about(shown, details) {
     "Placement rules": details?.explained?.rules,
     Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration,
     "Last migration": shown.last_migration && lastMigration(shown.last_migration),
+    Rehearsal: details?.explained?.rehearsal,
     Runner: details?.explained?.instance.runner,
   });
   return html`<${Panel} title="Details">${all}<//>`;

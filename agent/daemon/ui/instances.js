@@ -5,7 +5,7 @@ import { actionButton, instanceSubject, isAllowed, vmSubject } from "./actions.j
 import { addressesOf, cluster } from "./cluster.js";
 import { badge, hostLink, html, instanceLink, linked, since } from "./components.js";
 import { size } from "./format.js";
-import { instanceTone, unhealthyFirst } from "./health.js";
+import { instanceTone, stateOf, unhealthyFirst } from "./health.js";
 import { Table, usageColumns } from "./table.js";
 
 /** @param {ViewProps} props */
@@ -27,7 +27,7 @@ function columns(instances) {
   });
   return [
     { title: "VM", value: (row) => row.name, cell: (row) => instanceLink(row.name) },
-    { title: "State", value: (row) => row.state, cell: (row) => badge(instanceTone(row), row.state) },
+    { title: "State", value: stateOf, cell: (row) => badge(instanceTone(row), stateOf(row)) },
     { title: "Host", value: (row) => row.node, cell: (row) => hostLink(row.node) },
     ...usage,
     { title: "Time in state", numeric: true, value: (row) => -row.since || null, cell: (row) => since(row.since) },

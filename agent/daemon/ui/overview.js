@@ -1,5 +1,6 @@
 // The overview: problems, operations in progress, the hosts with their VMs, and the latest events.
 
+import { rolloutButtons } from "./actions.js";
 import { cluster } from "./cluster.js";
 import {
   badge,
@@ -18,7 +19,7 @@ import {
   withCommands,
 } from "./components.js";
 import { count } from "./format.js";
-import { condition, isUnhealthy, unhealthyFirst } from "./health.js";
+import { condition, isUnhealthy, stateOf, unhealthyFirst } from "./health.js";
 import { chips, HostMap } from "./map.js";
 
 const FEW = 5;
@@ -170,7 +171,10 @@ function progress({ rollouts, reboots, volume_jobs = [] }) {
   const why = (reason) => reason && html`<div class="faint">${linked(reason)}</div>`;
   /** @param {Instance[]} instances */
   const states = (instances) =>
-    instances.slice(0, 3).map(({ name, state, reason }) => why(`${name} is ${state}${reason && `: ${reason}`}`));
+    instances.slice(0, 3).map((instance) => {
+      const state = stateOf(instance).replace("crash loop", "in a crash loop");
+      return why(`${instance.name} is ${state}${instance.reason && `: ${instance.reason}`}`);
+    });
   const all = [...cluster.instances.values()];
   const unhealthy = all.filter(isUnhealthy);
   const reboot =
@@ -187,7 +191,8 @@ function progress({ rollouts, reboots, volume_jobs = [] }) {
   const updates = rollouts.map(
     ({ vm, state, ready, replicas, reason }) => html`
       <b>${vm}</b> ${ROLLOUTS[state] ?? state}: ${ready} of ${count(replicas, "replica")} ready
-      ${bar(ready / (replicas || 1))}${why(reason)}${states(unhealthy.filter((instance) => instance.vm === vm))}`,
+      ${bar(ready / (replicas || 1))}${why(reason)}${states(unhealthy.filter((instance) => instance.vm === vm))}
+      <div class="row">${rolloutButtons({ vm, state })}</div>`,
   );
   const jobs = volume_jobs.map((job) => {
     const subject = job.spec.instance ? instanceLink(job.spec.instance) : "restic";

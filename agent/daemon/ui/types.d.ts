@@ -35,6 +35,7 @@ interface Instance {
   since: number;
   restarts: number;
   earlier_restarts: number;
+  is_in_crash_loop: boolean;
   reason: string;
   runner: string;
   addresses: string[];
@@ -126,6 +127,7 @@ interface InstanceDetails {
     verdicts: Verdict[];
     move_targets?: Verdict[];
     migration?: string;
+    rehearsal?: string;
     rules?: string;
     floating?: string[];
   } | null;

@@ -2,6 +2,6 @@
 
 pub mod kernel_messages;
 pub mod monitor;
-mod rate_limit;
+pub(crate) mod rate_limit;
 pub(crate) mod serial;
 pub mod service;

@@ -14,6 +14,7 @@ pub mod share_units;
 pub(crate) mod shares;
 pub mod socket_access;
 pub mod store_share;
+pub mod units;
 pub mod usb;
 pub mod user_data;
 pub mod vsock;

@@ -17,12 +17,13 @@ use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 pub(crate) mod failures;
+mod forwarded;
 mod liveness;
 mod readiness;
 
@@ -30,12 +31,15 @@ pub use liveness::{LivenessChecks, Suppressed, Verdicts};
 use readiness::Readiness;
 
 use crate::guest::exec::{self, Connection, ExecError};
+use crate::guest::units;
 use crate::run_dir;
 
 /// Exit statuses with which a command reports that the guest is still starting (`EX_TEMPFAIL`), or has started and is
 /// broken (`EX_CONFIG`). The last line on standard error is then the complete reason. See `modules/guest/ready.sh`.
 const STARTING: i32 = 75;
 const BROKEN: i32 = 78;
+/// How often the logs of an unready guest's units are saved. A rollback begins after 30 seconds at the earliest.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a check failed.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +64,30 @@ pub(crate) enum CheckError {
     Broken(String),
 }
 
+/// How a check has failed, without the details that differ between two runs of one guest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum CheckFailure {
+    NoResponse,
+    InvalidResponse,
+    HttpStatus(u16),
+    ExitStatus(i32),
+    /// The guest names the units that are the cause.
+    Units,
+}
+
 impl CheckError {
+    pub const fn kind(&self) -> CheckFailure {
+        match self {
+            Self::NotHttp(..) => CheckFailure::InvalidResponse,
+            Self::HttpStatus(_, status) => CheckFailure::HttpStatus(status.as_u16()),
+            Self::Failed(_, ExecError::Failed { status, .. }) => CheckFailure::ExitStatus(*status),
+            Self::Starting(_) | Self::Broken(_) => CheckFailure::Units,
+            Self::Unreachable(..) | Self::TimedOut(..) | Self::Failed(..) | Self::NotRun(..) | Self::Forbidden(..) => {
+                CheckFailure::NoResponse
+            }
+        }
+    }
+
     fn from_command(check: &HealthCheck, error: ExecError) -> Self {
         match error {
             ExecError::Failed { status: STARTING, line } if !line.is_empty() => Self::Starting(line),
@@ -153,7 +180,9 @@ impl HealthChecks {
         let find = guest_locator(&self.find, id);
         let readiness = Readiness::new(&target.check, target.timing, unready);
         save(&(self.find)(id).readiness, &readiness.phase());
-        let task = tokio::spawn(watch_readiness(target.clone(), find, readiness, failure_tx, self.changes.clone()));
+        let checks = watch_readiness(target.clone(), find, readiness, failure_tx, self.changes.clone());
+        let logs = save_unit_logs(guest_locator(&self.find, id), status.clone());
+        let task = tokio::spawn(async { tokio::join!(checks, logs) });
         Probe { target, status, task: task.abort_handle() }
     }
 
@@ -224,6 +253,21 @@ async fn watch_readiness(
     }
 }
 
+/// Copies the logs of a guest's faulty units to its console whenever it stays unready, so that they outlive a rollback.
+async fn save_unit_logs(find: impl Fn() -> GuestAccess, mut status: watch::Receiver<Option<Unready>>) {
+    while status.wait_for(Option::is_some).await.is_ok() {
+        if tokio::time::timeout(LOG_INTERVAL, status.wait_for(Option::is_none)).await.is_ok() {
+            continue;
+        }
+
+        // A guest from a disk image keeps its own journal, and gets no command that its user has not declared.
+        let access = find();
+        if access.guest_agent.is_none() {
+            units::log_to_console(&access).await;
+        }
+    }
+}
+
 pub(crate) async fn run_check(
     check: &HealthCheck,
     find: &impl Fn() -> GuestAccess,
@@ -240,9 +284,17 @@ pub(crate) async fn run_check(
     let addresses = check.ip.map_or_else(|| find().addresses, |ip| vec![SocketAddr::new(ip, port)]);
     let connected = exec::connect(&addresses, port, timeout).await;
     let (stream, at) = connected.map_err(|source| CheckError::Unreachable(check.clone(), source))?;
-    let CheckMethod::Http(_, path) = &check.method else { return Ok(()) };
-    let response = tokio::time::timeout(timeout.saturating_sub(began.elapsed()), get(check, stream, at, path)).await;
-    response.map_err(|_| CheckError::TimedOut(check.clone(), timeout))?
+
+    let remaining = timeout.saturating_sub(began.elapsed());
+    if let CheckMethod::Http(_, path) = &check.method {
+        let response = tokio::time::timeout(remaining, get(check, stream, at, path)).await;
+        return response.map_err(|_| CheckError::TimedOut(check.clone(), timeout))?;
+    }
+    if forwarded::ends_on_this_host(&stream) && find().forwarded_ports.contains(&port) {
+        let confirmed = forwarded::confirm(stream, remaining).await;
+        return confirmed.map_err(|source| CheckError::Unreachable(check.clone(), source));
+    }
+    Ok(())
 }
 
 async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str) -> Result<(), CheckError> {

@@ -6,5 +6,6 @@ pub mod guest_agent;
 pub mod holds;
 pub mod nbd;
 pub mod qmp;
+pub(crate) mod shutdown;
 
 pub use control::ControlSocket;

@@ -12,6 +12,7 @@ pub mod hypervisor;
 pub mod import;
 pub mod inventory;
 pub mod launcher;
+mod memory_events;
 pub mod migration;
 pub mod net;
 pub mod nix;

@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 /// The default run directory.
 pub const RUN_DIR: &str = "/run/blixard";
+/// The directory in which systemd keeps properties that were set at run time.
+pub const CONTROL_DIR: &str = "/run/systemd/system.control";
 
 const EXIT_SUFFIX: &str = ".exit";
 

@@ -3,6 +3,7 @@
 //! `docs/reference/runner-contract.md` is the contract. Whoever may create VMs chooses the runner, so its contents are
 //! untrusted input, and its programs never run as root.
 
+pub mod data_directories;
 pub mod declared_volumes;
 mod extensions;
 mod image;

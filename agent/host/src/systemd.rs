@@ -95,9 +95,6 @@ pub struct Settings {
     pub backups: BackupSchedule,
 }
 
-/// The directory in which systemd keeps properties that were set at run time.
-pub const CONTROL_DIR: &str = "/run/systemd/system.control";
-
 /// The [`Units`] implementation that talks to PID 1 over the system bus.
 #[derive(Debug)]
 pub struct Systemd<N> {

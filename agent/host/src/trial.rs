@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   volume job                               blixard-trial@NAME.service, with its own network namespace
-//!     View ──▶ DiskServer ◀──── NBD ───────    QEMU, which writes to temporary overlays
+//!     View ◀── DiskServer ◀──── NBD ───────    QEMU
 //!     Trial ◀──── job.sock: Plan, Reports ─▶   sandbox: starts the runner, and runs its readiness check
 //!   agent ─────── attach.sock ─────────────▶   the guest's ports and its console
 //! ```
@@ -11,11 +11,16 @@
 //! its connection to the job closes. `docs/design/test-copies.md` has the reasons.
 
 mod attach;
+mod console;
+mod data_check;
 mod directory;
 mod disk_server;
+mod examiner;
+mod exit;
 mod hypervisor;
 pub mod isolation;
 mod network;
+mod overlay;
 mod protocol;
 pub mod sandbox;
 mod verdict;
@@ -29,18 +34,23 @@ use std::thread;
 use std::time::Duration;
 
 use blixard_model::command::SavedFiles;
+use blixard_model::unit::VmUnit;
 use blixard_sys::program::run_tool;
 
 pub use attach::{attach, login_key};
 pub use directory::{TrialDir, TrialName};
 use disk_server::DiskServer;
 use protocol::JOB_SOCKET;
-pub use protocol::{Failure, Plan, Report, System};
+pub use protocol::{Failure, Plan, Report, Symptom, System, Test};
 use view::View;
 
 use crate::account::{AccountError, AccountIds, KVM_GROUP};
+use crate::guest::saved_files;
 use crate::run_dir::Account;
 use crate::runner::Runner;
+
+/// The memory of the sandbox, its DHCP server and its SSH connection, which an instance's unit does not contain.
+const SANDBOX_MEMORY_MIB: u64 = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TrialError {
@@ -56,16 +66,16 @@ pub enum TrialError {
     Remove(#[source] io::Error),
 }
 
-/// One boot of a copy. Dropping it kills the copy, and deletes all that it has written.
+/// One boot of a copy. Dropping it kills the copy, and deletes its files. Only its view keeps what it has written.
 pub struct Trial<'a> {
     directory: &'a TrialDir,
-    reports: Option<Receiver<Report>>,
+    sandbox: Option<(UnixStream, Receiver<Report>)>,
     /// Stops after the hypervisor.
     disks: Option<DiskServer>,
 }
 
 impl<'a> Trial<'a> {
-    /// Boots `system` on the disks of `view`.
+    /// Boots `system` on the disks of `view`. A `test` gets the limits of the instance.
     ///
     /// # Errors
     /// `Account`, `Files`, `Start`.
@@ -75,26 +85,43 @@ impl<'a> Trial<'a> {
         view: &View,
         account: &Account,
         saved_files: Option<SavedFiles>,
+        test: Option<Test>,
     ) -> Result<Self, TrialError> {
         let owner = AccountIds::lookup(account, Some(KVM_GROUP))?;
-        let mut trial = Self { directory, reports: None, disks: None };
+        let mut trial = Self { directory, sandbox: None, disks: None };
         directory.create(&owner).map_err(TrialError::Files)?;
+
         let exports = view.exports(&Runner::of(&system.unit.runner));
         let stand_ins = exports.iter().map(|export| directory.create_stand_in(&export.image, export.bytes, &owner));
         let stand_ins = stand_ins.collect::<io::Result<_>>().map_err(TrialError::Files)?;
         let listener = directory.listen_for_disks(&owner).map_err(TrialError::Files)?;
         trial.disks = Some(DiskServer::start(listener, exports).map_err(TrialError::Files)?);
+
         let plan = Plan {
             system: system.clone(),
             account: account.clone(),
             work_dir: directory.work_dir(),
             stand_ins,
             saved_files,
+            has_overlays: true,
+            test,
         };
-        let sandbox = start_unit(directory, &plan);
-        let sandbox = sandbox.map_err(|source| TrialError::Start { unit: directory.unit(), source })?;
-        trial.reports = Some(read_reports(sandbox));
+        let sandbox =
+            start_unit(directory, &plan).and_then(|sandbox| Ok((sandbox.try_clone()?, read_reports(sandbox))));
+        trial.sandbox = Some(sandbox.map_err(|source| TrialError::Start { unit: directory.unit(), source })?);
         Ok(trial)
+    }
+
+    /// Requests a shutdown of the guest. The last report is then `Exited` or `NotShutDown`.
+    pub fn request_shutdown(&self) {
+        let (sandbox, _) = self.sandbox.as_ref().expect("the trial has started");
+        // If the sandbox has exited, the next report says so.
+        _ = (&*sandbox).write_all(b"\n");
+    }
+
+    /// Returns the files that the guest has saved.
+    pub fn saved_files(&self) -> Option<SavedFiles> {
+        saved_files::read(&self.directory.work_dir().join(saved_files::DISK), 0)
     }
 
     /// Returns the sandbox's next report, or `None` if there is none within `timeout`.
@@ -102,7 +129,8 @@ impl<'a> Trial<'a> {
     /// # Errors
     /// `Exited`.
     pub fn next_report(&self, timeout: Duration) -> Result<Option<Report>, TrialError> {
-        match self.reports.as_ref().expect("the trial has started").recv_timeout(timeout) {
+        let (_, reports) = self.sandbox.as_ref().expect("the trial has started");
+        match reports.recv_timeout(timeout) {
             Ok(report) => Ok(Some(report)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => Err(TrialError::Exited { unit: self.directory.unit() }),
@@ -132,12 +160,23 @@ pub fn remove(directory: &TrialDir) -> Result<(), TrialError> {
 /// Starts the sandbox, and sends it the plan.
 fn start_unit(directory: &TrialDir, plan: &Plan) -> io::Result<UnixStream> {
     let listener = directory::listen(directory.run_path(), JOB_SOCKET)?;
+    if plan.test.is_some() {
+        set_limits(directory, &plan.system.unit)?;
+    }
     run_tool(Command::new("systemctl").args(["start", &directory.unit()]), "")?;
     // The unit counts as started only once it has connected.
     listener.set_nonblocking(true)?;
     let (mut sandbox, _) = listener.accept()?;
     sandbox.write_all(&protocol::line(plan))?;
     Ok(sandbox)
+}
+
+/// Gives the copy's unit the limits that the instance's would have.
+fn set_limits(directory: &TrialDir, unit: &VmUnit) -> io::Result<()> {
+    let memory_mib = Runner::of(&unit.runner).memory_max_mib(unit.memory_max_mib).saturating_add(SANDBOX_MEMORY_MIB);
+    let limits = [format!("MemoryMax={memory_mib}M"), format!("CPUQuota={}%", u64::from(unit.cpus) * 100)];
+    run_tool(Command::new("systemctl").args(["set-property", "--runtime", &directory.unit()]).args(limits), "")
+        .map(drop)
 }
 
 fn read_reports(sandbox: UnixStream) -> Receiver<Report> {

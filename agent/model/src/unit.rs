@@ -168,6 +168,8 @@ pub struct GuestAccess {
     pub last_addresses: PathBuf,
     /// The directory with the socket of qemu-guest-agent, if the guest has that channel and no login key.
     pub guest_agent: Option<PathBuf>,
+    /// The TCP ports of the host that the hypervisor forwards to the guest.
+    pub forwarded_ports: Vec<u16>,
 }
 
 /// The phase of a unit, as systemd reports it.

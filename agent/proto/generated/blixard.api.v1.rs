@@ -425,6 +425,9 @@ pub struct Instance {
     #[prost(bool, tag = "38")]
     #[serde(skip)]
     pub exited_before_loss: bool,
+    /// Whether its guest keeps exiting, even if it is running now.
+    #[prost(bool, tag = "39")]
+    pub is_in_crash_loop: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -554,6 +557,22 @@ pub struct PlanReply {
     /// What the plan assumes because no host has checked it yet, one line each.
     #[prost(string, repeated, tag = "4")]
     pub unknown: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As far as the responding host has the current and the new runners.
+    #[prost(message, repeated, tag = "5")]
+    pub unused_directories: ::prost::alloc::vec::Vec<UnusedDirectory>,
+}
+/// A directory on a volume or share in which a guest's service keeps data, and that its new system does not use.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnusedDirectory {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// The service, and the directories that it gets instead. There are none if it is removed.
+    #[prost(string, tag = "3")]
+    pub unit: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "4")]
+    pub successors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Planned {
@@ -757,6 +776,9 @@ pub struct Explained {
     /// For each floating address of the VM: where it is, what happens when that host is lost, and why.
     #[prost(string, repeated, tag = "8")]
     pub floating: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether an update can be rehearsed, and why not. Only the first instance of each VM has it.
+    #[prost(string, tag = "9")]
+    pub rehearsal: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2143,18 +2165,22 @@ pub struct PlanTrialsReply {
 pub struct TrialPlan {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// The host of the instance or of its volumes. Empty if it has neither.
+    /// The host of the instance or of its volumes, or the `spare_host` if the copy needs no data of the instance. May be empty.
     #[prost(string, tag = "2")]
     pub host: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub spec: ::core::option::Option<TrialSpec>,
+    /// A host that has room for the copy, if that of the instance has none.
+    #[prost(string, tag = "4")]
+    pub spare_host: ::prost::alloc::string::String,
 }
 /// The parameters of a job that boots a test copy: a trial. They come from PlanTrials.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrialSpec {
     #[prost(message, optional, tag = "1")]
     pub system: ::core::option::Option<TrialSystem>,
-    /// The instance's current system. If the copy of a rehearse or boot-backup job fails, this boots with the present data.
+    /// The instance's current system, which boots with the present data: first in a rehearse job, and after a failure in a
+    /// boot-backup job.
     #[prost(message, optional, tag = "2")]
     pub control: ::core::option::Option<TrialSystem>,
     /// Whether the instance has volumes, which a copy of its present data must not lack.
@@ -2224,6 +2250,9 @@ pub struct TrialStatus {
     /// Whether a rehearse or boot-backup job has failed because of what it tests. Any other failure proves nothing.
     #[prost(bool, tag = "7")]
     pub has_failed_test: bool,
+    /// What such a job is doing, such as "booting the new system".
+    #[prost(string, tag = "8")]
+    pub step: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttachTrialRequest {

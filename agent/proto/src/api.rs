@@ -61,6 +61,17 @@ pub fn unknown_line(what: &str) -> String {
     format!("unknown: {what}")
 }
 
+impl UnusedDirectory {
+    pub fn line(&self) -> String {
+        let Self { instance, path, unit, successors } = self;
+        let unused = format!("{instance} no longer uses the data in {path}");
+        if successors.is_empty() {
+            return unused;
+        }
+        format!("{unused}; unless that is migrated, {unit} starts without it in {}", successors.join(" and "))
+    }
+}
+
 impl Loss {
     /// Returns the first few effects on one line.
     pub fn line(&self) -> String {

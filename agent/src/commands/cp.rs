@@ -1,8 +1,12 @@
-//! `blixard cp`: runs scp over the tunnel of `blixard ssh`.
+//! `blixard cp`: runs scp over the tunnel of `blixard ssh`, or tar for a directory in a backup.
+
+pub mod download;
+mod extract;
 
 use blixard_model::types::{InstanceId, VmName};
 use blixard_proto::api as proto;
 use clap::Args;
+use download::Download;
 
 use super::ssh::session::Session;
 use super::trial::{self, SourceArgs};
@@ -17,7 +21,7 @@ pub struct CpArgs {
     source: String,
     /// File or directory to copy to: a local path, or `[USER@]INSTANCE:PATH`
     destination: String,
-    /// Copy directories recursively
+    /// Copy directories recursively; from a backup or snapshot, also their owners, modes, times and links
     #[arg(long, short)]
     recursive: bool,
     /// Port of the guest's SSH server
@@ -80,7 +84,11 @@ pub async fn cp(args: &CpArgs) -> CliResult {
 
     let session = Session { socket: &socket.socket, user: guest.user, instance: &instance, port: *port, copy: None };
     if stored.is_stored() {
-        return trial::copy_files(stored, &session, &arguments).await;
+        let download = if *recursive { Download::new(guest.path, destination.as_ref()) } else { None };
+        if *recursive && download.is_none() {
+            eprintln!("warning: with these paths, the files lose their owners, times and links");
+        }
+        return trial::copy_files(stored, &session, &arguments, download.as_ref()).await;
     }
     session.run(client, "scp", &arguments).await
 }

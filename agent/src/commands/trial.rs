@@ -1,6 +1,7 @@
 //! `blixard vm try`, and `blixard cp` from a backup or snapshot: sessions in a test copy, which ends with them.
 
 mod job;
+mod narrator;
 pub mod test;
 
 use std::io::{self, IsTerminal as _};
@@ -9,6 +10,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use blixard_daemon::volume_jobs::JobId;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::{NodeName, StorePath};
 use blixard_model::untrusted::escape;
@@ -16,14 +18,15 @@ use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, Readiness, VolumeOperation, copy_date};
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use job::TrialJob;
+use job::{PlannedJob, TrialJob};
 
 use super::console::console_of_copy;
+use super::cp::download::{Download, NO_TAR};
 use super::ssh::session::{CopyLogin, Session};
 use super::volume::meter::{Meter, REFRESH_INTERVAL, interrupted};
-use super::volume::request::{Access, Place, Request, failure, only};
-use crate::client::connect;
+use super::volume::request::{Access, Place, Request, Wait, failure, only};
 use crate::client::lookup::only_instance;
+use crate::client::{Client, connect};
 use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult};
 use crate::options::{OutputFormat, Socket, WriteOptions};
@@ -57,7 +60,7 @@ pub struct SourceArgs {
     /// Configured target of the backup [default: the directory if the host has one, else restic]
     #[arg(long, value_name = "KIND", requires = "stored", conflicts_with = "snapshot", value_parser = PossibleValuesParser::new(TargetKind::ALL.map(TargetKind::as_str)))]
     target: Option<String>,
-    /// Host that boots the backup or snapshot [default: the host that has the volumes]
+    /// Host that boots the backup or snapshot [default: the host that has the volumes, unless it is full]
     #[arg(long, value_name = "HOST", requires = "stored")]
     on: Option<NodeName>,
 }
@@ -96,14 +99,37 @@ impl SourceArgs {
     /// Returns the job for a copy of `instance`, and its parameters.
     async fn plan(&self, instance: &str, socket: &Path) -> Result<(Request, proto::TrialSpec), CliError> {
         let options = WriteOptions { output: OutputFormat::TEXT, socket: Socket { socket: socket.to_owned() } };
-        let (mut request, trial) = job::plan_one(instance, &options).await?;
+        let PlannedJob { mut request, trial, spare_host } = job::plan_one(instance, &options).await?;
         if self.is_stored() {
             let operation = if self.backup { VolumeOperation::TryBackup } else { VolumeOperation::TrySnapshot };
             let place = Place::Units(self.on.clone(), self.target.clone().unwrap_or_default());
             request = only(place.requests_for_backups(operation, instance, Access::Copy, &options).await?, instance)?;
             request.spec.name = self.at.clone().unwrap_or_default();
+
+            if self.on.is_none()
+                && let Some(spare_host) = spare_host
+                && self.has_same_source(&request, &spare_host, &options).await
+            {
+                print_lines([format!("{} has no room for the copy, so it runs on {spare_host}", request.host)]);
+                request.host = spare_host;
+            }
         }
         Ok((request, proto::TrialSpec { control: None, ..trial }))
+    }
+
+    /// Returns whether `other` lists the same backups or snapshots as the host of `request`. Each may have a directory of its own.
+    async fn has_same_source(&self, request: &Request, other: &str, options: &WriteOptions) -> bool {
+        let operation = if self.backup { VolumeOperation::ListBackups } else { VolumeOperation::ListSnapshots };
+        let mut listings = Vec::new();
+        for host in [&request.host, other] {
+            let spec =
+                proto::VolumeJobSpec { operation: operation.to_string(), name: String::new(), ..request.spec.clone() };
+            let listing = Request { host: host.to_owned(), id: JobId::random(), spec };
+            let place = Place::Units(host.parse().ok(), String::new());
+            let jobs = place.run(vec![listing], Wait::UntilFinished, options, |_| Ok(())).await.unwrap_or_default();
+            listings.push(jobs.into_iter().flat_map(|job| job.backups).map(|backup| backup.name).collect::<Vec<_>>());
+        }
+        !listings[0].is_empty() && listings[0] == listings[1]
     }
 }
 
@@ -115,6 +141,32 @@ enum Work<'a> {
     Shell(&'a Session<'a>, &'a [String]),
     /// ssh or scp, with its arguments.
     Program(&'a Session<'a>, &'static str, &'a [String]),
+    /// A recursive copy, with the arguments of scp for a guest that has no tar.
+    Download(&'a Session<'a>, &'a Download, &'a [String]),
+}
+
+impl Work<'_> {
+    async fn perform(self, mut client: Client, login: &CopyLogin) -> CliResult {
+        let copy = Some(login);
+        match self {
+            Self::Console => console_of_copy(&mut client, &login.job).await,
+            Self::Shell(session, arguments) => Session { copy, ..*session }.run(client, "ssh", arguments).await,
+            Self::Program(session, program, arguments) => {
+                Session { copy, ..*session }.run(client, program, arguments).await
+            }
+            Self::Download(session, download, arguments) => {
+                let session = Session { copy, ..*session };
+                let status = download.run(&session, client.clone()).await?;
+                if status != ExitCode::from(NO_TAR) {
+                    return Ok(status);
+                }
+                print_lines([
+                    "warning: the guest has no tar, so the files lose their owners, times and links".to_owned()
+                ]);
+                session.run(client, "scp", arguments).await
+            }
+        }
+    }
 }
 
 pub async fn try_copy(args: &TryArgs) -> CliResult {
@@ -135,10 +187,19 @@ pub async fn try_copy(args: &TryArgs) -> CliResult {
     run(socket, request, trial, work).await
 }
 
-/// Runs scp with these arguments, against a copy of the session's instance.
-pub async fn copy_files(source: &SourceArgs, session: &Session<'_>, arguments: &[String]) -> CliResult {
+/// Copies files out of a copy of the session's instance: with scp and its `arguments`, unless there is a `download`.
+pub async fn copy_files(
+    source: &SourceArgs,
+    session: &Session<'_>,
+    arguments: &[String],
+    download: Option<&Download>,
+) -> CliResult {
     let (request, trial) = source.plan(session.instance, session.socket).await?;
-    run(session.socket, request, trial, Work::Program(session, "scp", arguments)).await
+    let work = match download {
+        Some(download) => Work::Download(session, download, arguments),
+        None => Work::Program(session, "scp", arguments),
+    };
+    run(session.socket, request, trial, work).await
 }
 
 async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Work<'_>) -> CliResult {
@@ -153,7 +214,7 @@ async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Wor
     match copy.job.state() {
         Some(JobState::Failed) => {}
         Some(JobState::Cancelled) if !has_status(INTERRUPTED) => {}
-        Some(JobState::Succeeded) if has_status(SSH_FAILED) || !matches!(work, Work::Program(..)) => {
+        Some(JobState::Succeeded) if has_status(SSH_FAILED) || matches!(work, Work::Console | Work::Shell(..)) => {
             print_lines(["the copy was deleted, with everything that was done in it".to_owned()]);
             return result;
         }
@@ -178,14 +239,12 @@ async fn work_in(copy: &mut TrialJob<'_>, socket: &Path, work: Work<'_>) -> CliR
     wait_until(copy, &mut announcer, |status| status.is_running).await;
 
     let login = CopyLogin { job: copy.reference(), private_key: copy.private_key.clone() };
-    let program = match work {
-        Work::Shell(session, arguments) if copy.status.has_network && login.private_key.is_some() => {
-            Some((session, "ssh", arguments))
-        }
-        Work::Console | Work::Shell(..) => None,
-        Work::Program(session, program, arguments) => Some((session, program, arguments)),
+    let work = match work {
+        Work::Shell(..) if !copy.status.has_network || login.private_key.is_none() => Work::Console,
+        work => work,
     };
-    if program.is_some() && !copy.status.has_network && !copy.job.is_finished() {
+    let logs_in = !matches!(work, Work::Console);
+    if logs_in && !copy.status.has_network && !copy.job.is_finished() {
         return Err(CliError::Aborted(
             "cannot log in to the copy: the VM has no interface of type \"tap\" or \"bridge\"\nhint: use `blixard vm try` \
              without a command, which opens the console"
@@ -193,7 +252,7 @@ async fn work_in(copy: &mut TrialJob<'_>, socket: &Path, work: Work<'_>) -> CliR
         ));
     }
 
-    if program.is_some() {
+    if logs_in {
         wait_until(copy, &mut announcer, |status| status.has_ssh || has_verdict(status)).await;
         let began = Instant::now();
         wait_until(copy, &mut announcer, |status| {
@@ -207,19 +266,12 @@ async fn work_in(copy: &mut TrialJob<'_>, socket: &Path, work: Work<'_>) -> CliR
     if copy.job.is_finished() {
         return Ok(ExitCode::FAILURE);
     }
-    if program.is_some() && !has_verdict(&copy.status) {
+    if logs_in && !has_verdict(&copy.status) {
         print_lines([format!("the copy is not ready yet: {}", copy.status.reason)]);
     }
 
-    let mut client = connect(socket).await.map_err(CliError::Connect)?;
-    let mut session = pin!(async {
-        match program {
-            Some((session, program, arguments)) => {
-                Session { copy: Some(&login), ..*session }.run(client, program, arguments).await
-            }
-            None => console_of_copy(&mut client, &login.job).await,
-        }
-    });
+    let client = connect(socket).await.map_err(CliError::Connect)?;
+    let mut session = pin!(work.perform(client, &login));
     let keep_alive = async {
         while !copy.job.is_finished() {
             tokio::time::sleep(RENEWAL_INTERVAL).await;

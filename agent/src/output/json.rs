@@ -454,6 +454,8 @@ struct Explained {
     floating_addresses: Vec<String>,
     /// Whether the instance can migrate live, and why not; null unless it is running.
     live_migration: Option<String>,
+    /// Whether an update can be rehearsed, and why not; null except for a VM's first instance.
+    rehearsal: Option<String>,
     /// For each host, why the instance cannot run there; null if it can.
     hosts: BTreeMap<String, Option<String>>,
     /// The VM's placement rules; null if it has none.
@@ -468,6 +470,7 @@ pub fn explained(reply: proto::ExplainReply) -> String {
         when_lost: some(explained.failover),
         floating_addresses: explained.floating,
         live_migration: some(explained.migration),
+        rehearsal: some(explained.rehearsal),
         rules: some(explained.rules),
         ineligible: explained.ineligible,
         hosts: explained.verdicts.into_iter().map(|verdict| (verdict.node, some(verdict.obstacle))).collect(),
@@ -481,7 +484,16 @@ pub fn plan(reply: proto::PlanReply) -> serde_json::Value {
         json!({ "instance": instance, "action": action, "why": why })
     };
     let changes: Vec<_> = reply.planned.into_iter().map(of).collect();
-    json!({ "changes": changes, "unchanged": reply.unchanged, "settings": reply.settings, "unknown": reply.unknown })
+    let unused = reply.unused_directories.into_iter().map(|proto::UnusedDirectory { instance, path, unit, successors }| {
+        json!({ "instance": instance, "path": path, "unit": unit, "successors": successors })
+    });
+    json!({
+        "changes": changes,
+        "unchanged": reply.unchanged,
+        "settings": reply.settings,
+        "unknown": reply.unknown,
+        "unusedDirectories": unused.collect::<Vec<_>>(),
+    })
 }
 
 pub fn manifests(reply: proto::ListManifestsReply) -> String {

@@ -20,6 +20,11 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("a_private_network_spans_subnets/scenario.py", "its guest inserts three rows a second"),
     ("a_firewall_follows_its_vm/scenario.py", "its guest sends ten lines a second"),
     ("a_service_loses_no_request/scenario.py", "its guests send five lines a second"),
+    (
+        "a_service_that_has_not_started_is_not_ready/scenario.py",
+        "its services fail too slowly for systemd's start limit",
+    ),
+    ("a_postgresql_upgrade_is_rehearsed/scenario.py", "the same"),
     ("measure/service_failure.py", "waits until a request has the expected result"),
     ("rig/services.py", "samples the holders of an address"),
     ("prelude.py", "wait_for, which scenarios wait by"),

@@ -5,6 +5,7 @@ use super::source::Source;
 /// The modules of `blixard-host`, from the bottom up. Each may import only earlier ones.
 const HOST: &[&str] = &[
     "process",
+    "memory_events",
     "shell",
     "files",
     "run_dir",

@@ -255,11 +255,20 @@ pub enum CopyError {
     #[error("{0}")]
     Failed(String),
     #[error(
-        "it does not become ready in isolation, even as it runs now: {0}\nhint: add units that need a network to \
-         blixard.ignoredUnits in its guest"
+        "{reason}\nhint: the copy had no network, which also fails a download or a login to another machine; its \
+         console is in `journalctl -u {unit}` on {host}"
+    )]
+    FailedInIsolation { reason: String, unit: String, host: String },
+    #[error(
+        "{0}\nhint: migrate the data, or keep the service on its directory; a dump counts only next to that directory"
+    )]
+    DataLeftBehind(String),
+    #[error(
+        "it does not become ready in isolation, even as it runs now: {0}\nhint: a copy has no network; if the VM needs \
+         one to start, take a snapshot before you update it"
     )]
     ControlFailed(String),
-    #[error("{reason}; the control was not booted: {cause}")]
+    #[error("{reason}; the control has no result: {cause}")]
     NoControl { reason: String, cause: String },
     #[error(transparent)]
     Trial(#[from] TrialError),

@@ -98,6 +98,7 @@ impl proto::api_server::Api for Service {
         self.await_fresh(request.freshness()).await?;
         let name = request.vm;
         check_size(limits::NAME, "vm", name.len())?;
+
         let mut instances = Vec::new();
         let relays = host_reports::relays(&self.host_reports.borrow());
         // Explaining an instance scans every node, so yield between batches to let entries be applied.
@@ -107,11 +108,14 @@ impl proto::api_server::Api for Service {
         explain_unreachable(self, &mut instances)?;
         let shown = instances.iter_mut().filter_map(|explained| explained.instance.as_mut());
         host_reports::show_guests(&self.host_reports.borrow(), shown, &mut Vec::new());
+
         let scope = VmScope::current();
         instances.retain(|explained| explained.instance.as_ref().is_some_and(|instance| scope.has_vm(&instance.vm)));
         if instances.is_empty() {
             return Err(Status::not_found(format!("{}; hint: {LIST_VMS_HINT}", vm_not_found(&name))));
         }
+
+        self.explain_rehearsals(&mut instances).await?;
         scope.redact(&self.handle()?, |redaction| redaction.explanations(&mut instances))?;
         Ok(Response::new(proto::ExplainReply { instances }))
     }

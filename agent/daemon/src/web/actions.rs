@@ -53,6 +53,12 @@ pub(super) enum Action {
     ForceOff {
         vm: String,
     },
+    Update {
+        vm: String,
+    },
+    RollBack {
+        vm: String,
+    },
     Snapshot(Point),
     Backup(Point),
     Verify(Point),
@@ -86,6 +92,12 @@ pub(super) async fn act(
         Action::Start { vm } => start_vm(&api.client(), &vm).await,
         Action::Stop { vm } => api.client().set_vm_running(stop(vm)).await.map(drop),
         Action::ForceOff { vm } => force_off(&api, vm).await,
+        Action::Update { vm } => {
+            api.client().steer_rollout(proto::SteerRolloutRequest { vm, back: false }).await.map(drop)
+        }
+        Action::RollBack { vm } => {
+            api.client().steer_rollout(proto::SteerRolloutRequest { vm, back: true }).await.map(drop)
+        }
         Action::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
         Action::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
         Action::Verify(point) => volumes::start(&api, point.job(VolumeOperation::Verify)).await.map(drop),

@@ -26,8 +26,8 @@ pub async fn call<T: Send + 'static>(
 }
 
 /// Runs a shell command, which the guest stops after `timeout`. A guest whose agent a freeze occupies gets more time, because
-/// a backup must not fail a liveness check.
-pub(super) async fn run(directory: &Path, command: &str, timeout: Duration) -> Result<(), ExecError> {
+/// a backup must not fail a liveness check. Returns the end of the command's standard error.
+pub(super) async fn run(directory: &Path, command: &str, timeout: Duration) -> Result<String, ExecError> {
     loop {
         let result = run_once(directory, command, timeout).await;
         if !matches!(result, Err(ExecError::Unreachable(_) | ExecError::TimedOut(_))) {
@@ -42,16 +42,16 @@ pub(super) async fn run(directory: &Path, command: &str, timeout: Duration) -> R
 }
 
 /// `true` requires only a response, so it also works in a guest that has no shell or forbids commands.
-async fn run_once(directory: &Path, command: &str, timeout: Duration) -> Result<(), ExecError> {
+async fn run_once(directory: &Path, command: &str, timeout: Duration) -> Result<String, ExecError> {
     if command == "true" {
-        return call(directory, |_| Ok(())).await.map_err(to_exec_error);
+        return call(directory, |_| Ok(String::new())).await.map_err(to_exec_error);
     }
     let script = bounded(command, timeout);
     let pid = call(directory, move |agent| agent.start_command(&script)).await.map_err(to_exec_error)?;
     let deadline = Instant::now() + timeout + TIMEOUT_MARGIN;
     while Instant::now() < deadline {
         match call(directory, move |agent| agent.command_exit(pid)).await {
-            Ok(Some(CommandExit { status: 0, .. })) => return Ok(()),
+            Ok(Some(CommandExit { status: 0, stderr })) => return Ok(String::from_utf8_lossy(&stderr).into_owned()),
             Ok(Some(CommandExit { status: TIMED_OUT, .. })) => break,
             Ok(Some(CommandExit { status, stderr })) => {
                 return Err(ExecError::Failed { status, line: last_line(&stderr) });

@@ -102,12 +102,17 @@ pub async fn run(
     connection: Connection,
 ) -> Result<(), ExecError> {
     if let Some(directory) = &access.guest_agent {
-        return agent_exec::run(directory, command, timeout).await;
+        return agent_exec::run(directory, command, timeout).await.map(drop);
     }
     output(access, command, timeout, connection).await.map(drop)
 }
 
-/// Like [`run`], only over SSH. Returns the end of the command's standard output.
+/// Returns whether the guest is set up for commands of its host.
+pub fn runs_commands(access: &GuestAccess) -> bool {
+    access.guest_agent.is_some() || access.login.exists()
+}
+
+/// Like [`run`]. Returns the end of the command's standard output.
 ///
 /// # Errors
 /// Any [`ExecError`].
@@ -117,6 +122,11 @@ pub async fn output(
     timeout: Duration,
     connection: Connection,
 ) -> Result<String, ExecError> {
+    if let Some(directory) = &access.guest_agent {
+        // The guest agent returns only standard error.
+        return agent_exec::run(directory, &format!("exec >&2\n{command}"), timeout).await;
+    }
+
     let key = fs::read(&access.login).ok();
     let socket = if connection == Connection::Shared
         && let Some(key) = &key

@@ -47,19 +47,22 @@ pub enum ConnectError {
 
 /// Returns the addresses and files that are needed to reach a local guest.
 pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
-    let installed = run_dir.vm(instance).read().ok().flatten();
-    let addresses = installed.as_ref().map_or_else(Vec::new, |installed| addresses(&installed.unit));
-    let login = run_dir.vm_login(instance).into_path();
-    let uses_agent = |installed: &InstalledVm| !login.exists() && Runner::of(&installed.unit.runner).has_guest_agent();
-    GuestAccess {
-        addresses,
-        guest_agent: installed.filter(uses_agent).map(|installed| installed.work_dir),
-        login,
+    let mut access = GuestAccess {
+        login: run_dir.vm_login(instance).into_path(),
         alive: run_dir.vm_alive(instance).into_path(),
         failing: run_dir.vm_failing(instance).into_path(),
         readiness: run_dir.vm_readiness(instance).into_path(),
         last_addresses: run_dir.vm_addresses(instance).into_path(),
+        ..GuestAccess::default()
+    };
+    let Ok(Some(InstalledVm { unit, work_dir, .. })) = run_dir.vm(instance).read() else { return access };
+
+    access.addresses = addresses(&unit);
+    if !access.login.exists() && Runner::of(&unit.runner).has_guest_agent() {
+        access.guest_agent = Some(work_dir);
     }
+    access.forwarded_ports = Runner::of(&unit.runner).script().forwarded_ports();
+    access
 }
 
 /// Returns a guest's addresses, each with port 0: only the declared address if there is one, and otherwise the

@@ -243,6 +243,8 @@ async fn watch_liveness(
     recheck: Arc<Notify>,
     changes: watch::Sender<u64>,
 ) {
+    // A busy service may leave a forwarded connection unconfirmed, which must not get its guest killed.
+    let find = move || GuestAccess { forwarded_ports: Vec::new(), ..find() };
     let files = find();
     let text = target.check.to_string();
     let timing = target.timing;

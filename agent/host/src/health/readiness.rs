@@ -22,6 +22,8 @@ pub(super) struct Readiness {
     /// The reported failure, or `None` while the guest is ready.
     pub unready: Option<Unready>,
     reported_at: Option<Instant>,
+    /// Whether a check of this run is known to have passed.
+    has_passed: bool,
     /// When the current run of consecutive failures started, and its length.
     failing: Option<(Instant, u32)>,
     waiting: String,
@@ -40,7 +42,8 @@ fn waiting_for(check: &HealthCheck) -> String {
 
 impl Readiness {
     pub fn new(check: &HealthCheck, timing: CheckTiming, unready: Option<Unready>) -> Self {
-        Self { unready, reported_at: None, failing: None, waiting: waiting_for(check), timing }
+        let has_passed = unready.as_ref().is_none_or(|unready| unready.was_ready);
+        Self { unready, reported_at: None, has_passed, failing: None, waiting: waiting_for(check), timing }
     }
 
     /// Returns the phase from which [`initial`] restores this readiness.
@@ -58,6 +61,7 @@ impl Readiness {
         let took = (now - began).min(MAX_PAUSE);
         let Err(error) = result else {
             self.unready = None;
+            self.has_passed = true;
             self.failing = None;
             return self.timing.interval().max(took);
         };
@@ -66,7 +70,11 @@ impl Readiness {
         self.failing = Some((since, failures));
         let failing_for = now - since;
 
-        let was_ready = error.is_broken() || self.unready.as_ref().is_none_or(|unready| unready.was_ready);
+        let was_ready = match error {
+            // A service may start slowly after it has failed a few times, and then needs its whole start timeout.
+            CheckError::Starting(_) => self.has_passed,
+            _ => error.is_broken() || self.unready.as_ref().is_none_or(|unready| unready.was_ready),
+        };
         // Until its start counts as slow, it is normal that a guest is unreachable.
         let is_booting = !was_ready && error.is_unreachable() && failing_for < SLOW_START;
         let next = Unready { why: if is_booting { self.waiting.clone() } else { error.to_string() }, was_ready };
@@ -149,6 +157,16 @@ mod tests {
         guest.fail(exit(STARTING, "the guest is booting"), 0);
         guest.fail(exit(BROKEN, "caddy.service failed"), 0);
         assert_eq!(guest.shown(), Some(("caddy.service failed", true)));
+    }
+
+    #[test]
+    fn a_guest_that_has_never_been_ready_is_starting_again_once_its_service_is() {
+        for has_been_ready in [false, true] {
+            let mut guest = Checked::new(has_been_ready);
+            guest.fail(exit(BROKEN, "app.service is in a crash loop"), MAX_FAILING.as_secs());
+            guest.fail(exit(STARTING, "app.service is starting"), REASON_INTERVAL.as_secs());
+            assert_eq!(guest.shown(), Some(("app.service is starting", has_been_ready)));
+        }
     }
 
     #[test]

@@ -1,13 +1,11 @@
 //! Determines why a run exited, from the exit status, the OOM killer, any stop request and the console.
 
-use std::fs;
-use std::path::Path;
-
 use blixard_model::types::{Exit, ExitCause, InstanceId};
 
 use super::{env_var, exit};
 use crate::console::monitor::ObservedExit;
 use crate::console::service;
+use crate::memory_events::MemoryEvents;
 use crate::run_dir::{self, RunDir, RunFiles};
 
 /// The exit status of a shell whose child got SIGKILL.
@@ -30,10 +28,9 @@ pub fn take(run_dir: &RunDir, unit: &str, files: &RunFiles) -> Exit {
     if matches!(exit, Exit::Exited(_)) {
         service::drain(run_dir, unit);
     }
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let evidence = Evidence {
         oom_result: env_var("SERVICE_RESULT").is_some_and(|result| result == "oom-kill"),
-        oom_kill: has_oom_kill(Path::new("/sys/fs/cgroup"), &groups),
+        oom_kill: MemoryEvents::of_own_unit().has_oom_kill,
         stop: run_dir::read(&files.stop()).unwrap_or_default(),
         console: run_dir::read(&files.console()).unwrap_or_default(),
     };
@@ -67,19 +64,6 @@ fn cause(exit: Exit, evidence: Evidence) -> Option<ExitCause> {
         None if exit.is_success() => stop,
         seen => seen,
     }
-}
-
-/// Returns whether the memory cgroup among `groups`, the lines of `/proc/PID/cgroup`, has seen an OOM kill.
-///
-/// systemd does not report OOM kills with cgroup v1, and with v2 it may handle the exit before the event.
-fn has_oom_kill(root: &Path, groups: &str) -> bool {
-    let counters = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(":/")? {
-        ("", group) => Some(root.join(group).join("memory.events")),
-        ("memory", group) => Some(root.join("memory").join(group).join("memory.oom_control")),
-        _ => None,
-    });
-    let is_kill = |line: &str| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0");
-    counters.filter_map(|path| fs::read_to_string(path).ok()).any(|text| text.lines().any(is_kill))
 }
 
 #[cfg(test)]
@@ -129,19 +113,6 @@ mod tests {
         .enumerate()
         {
             assert_eq!(cause(exit, evidence), expected, "row {line}");
-        }
-    }
-
-    #[test]
-    fn an_oom_kill_is_read_from_either_cgroup_version() {
-        let root = tempfile::tempdir().unwrap();
-        for (file, groups) in
-            [("memory/a/memory.oom_control", "5:pids:/b\n4:memory:/a\n"), ("a/memory.events", "0::/a\n")]
-        {
-            for (text, expected) in [("oom_kill_disable 1\noom_kill 0\n", false), ("oom 2\noom_kill 1\n", true)] {
-                run_dir::write_bytes(&root.path().join(file), text.as_bytes()).unwrap();
-                assert_eq!(has_oom_kill(root.path(), groups), expected, "{file}: {text}");
-            }
         }
     }
 }

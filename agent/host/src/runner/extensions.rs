@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use blixard_model::limits;
 use blixard_model::types::UsbSelector;
 
+use super::data_directories::DataDirectory;
 use super::declared_volumes::DeclaredVolume;
 use super::{Runner, Share, UnreadableFile};
 
@@ -16,6 +17,7 @@ const ADDRESSES: &str = "bin/blixard-addresses";
 const BRIDGES: &str = "bin/blixard-bridges";
 const CLOUD_INIT: &str = "bin/blixard-cloud-init";
 const CREDENTIALS: &str = "bin/blixard-credentials";
+pub(super) const DATA_DIRECTORIES: &str = "bin/blixard-data-directories";
 /// The rest of the name is that of the share's socket.
 const DIRECTORY_SHARE_PREFIX: &str = "bin/blixard-directory-share-";
 const SAVED_FILES: &str = "bin/blixard-saved-files";
@@ -28,6 +30,8 @@ pub(super) const VOLUMES: &str = "bin/blixard-volumes";
 
 /// As in `modules/cluster/usb-refusals.nix`.
 const MAX_USB_DEVICES: usize = 8;
+/// Two lists are compared entry by entry.
+const MAX_DATA_DIRECTORIES: usize = 500;
 
 /// A network interface whose addresses the cluster assigns.
 pub struct Interface {
@@ -72,6 +76,13 @@ impl Runner {
     pub fn declared_volumes(&self) -> Option<Vec<DeclaredVolume>> {
         let listed = entries(&self.text(VOLUMES)?);
         listed.iter().filter(|(key, _)| key == "volume").map(|(_, json)| DeclaredVolume::parse(json)).collect()
+    }
+
+    /// Returns the directories in which the guest's services keep data, or `None` if there is no valid list.
+    pub fn data_directories(&self) -> Option<Vec<DataDirectory>> {
+        let listed = entries(&self.text(DATA_DIRECTORIES)?);
+        let directories = listed.iter().filter(|(key, _)| key == "directory").take(MAX_DATA_DIRECTORIES);
+        directories.map(|(_, json)| serde_json::from_str(json).ok()).collect()
     }
 
     /// Returns the `PATH` with the programs that unpack the sources of the volumes.

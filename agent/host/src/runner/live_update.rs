@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use super::extensions::DATA_DIRECTORIES;
 use super::metadata::SYSTEM;
 use super::{Runner, read_text};
 
@@ -84,6 +85,7 @@ fn machine_config(runner: &Runner) -> io::Result<(Contents, Option<String>)> {
     let mut files = contents(runner.path(), &RUNNER_DIRS)?;
     let mut paths = None;
     files.remove(Path::new(SYSTEM));
+    files.remove(Path::new(DATA_DIRECTORIES));
     for text in files.values_mut() {
         let (stripped, found) = strip_system_paths(text);
         *text = stripped;

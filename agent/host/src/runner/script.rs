@@ -91,6 +91,17 @@ impl Script {
         })
     }
 
+    /// Returns the TCP ports of the host that QEMU's user networking forwards to the guest.
+    pub fn forwarded_ports(&self) -> Vec<u16> {
+        let mut ports = Vec::new();
+        // A rule is `hostfwd=[PROTOCOL]:[ADDRESS]:PORT-[ADDRESS]:PORT`.
+        for rule in self.text.split("hostfwd=").skip(1).filter(|rule| !rule.starts_with("udp:")) {
+            let on_host = rule.split('-').next().unwrap_or_default();
+            ports.extend(on_host.rsplit(':').next().and_then(|port| port.parse::<u16>().ok()));
+        }
+        ports
+    }
+
     /// Returns whether the text occurs anywhere in the script.
     pub fn contains(&self, text: &str) -> bool {
         self.text.contains(text)

@@ -56,10 +56,11 @@ impl Output {
         Self { tail: Mutex::default(), viewers: broadcast::Sender::new(MAX_QUEUED_READS) }
     }
 
-    /// Reads `source` until its end.
-    pub async fn record(&self, mut source: impl AsyncRead + Unpin) {
+    /// Reads `source` until its end, and passes each part to `on_read`.
+    pub async fn record(&self, mut source: impl AsyncRead + Unpin, mut on_read: impl FnMut(&[u8])) {
         let mut buffer = [0; 4096];
         while let Ok(length @ 1..) = source.read(&mut buffer).await {
+            on_read(&buffer[..length]);
             let mut tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
             tail.extend(&buffer[..length]);
             let excess = tail.len().saturating_sub(MAX_TAIL_BYTES);

@@ -19,7 +19,7 @@ use blixard_sys::ignore_missing;
 
 use crate::account::AccountIds;
 use crate::files::{FileIdentity, names_in};
-use crate::run_dir::RunDir;
+use crate::run_dir::{CONTROL_DIR, RunDir};
 use crate::volumes::VolumeDir;
 
 const TRIALS: &str = ".trials";
@@ -79,7 +79,7 @@ impl TrialDir {
         Self { run_path: name.run_path(run_dir), data_path: volumes.path(TRIALS).join(name.to_string()), name }
     }
 
-    pub(super) fn unit(&self) -> String {
+    pub fn unit(&self) -> String {
         format!("blixard-trial@{}.service", self.name)
     }
 
@@ -117,6 +117,8 @@ impl TrialDir {
 
     /// Deletes the files. The unit must have stopped.
     pub(super) fn remove(&self) -> io::Result<()> {
+        // `systemctl revert` would make systemd ask for a reload. Limits that stay only take some space.
+        _ = fs::remove_dir_all(Path::new(CONTROL_DIR).join(format!("{}.d", self.unit())));
         [&self.data_path, &self.run_path].into_iter().try_for_each(|path| ignore_missing(fs::remove_dir_all(path)))
     }
 }

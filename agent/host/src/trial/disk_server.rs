@@ -1,4 +1,4 @@
-//! A read-only NBD server, which is a copy's only way to its data. The name of an export is its index.
+//! An NBD server, which is a copy's only way to its data. The name of an export is its index.
 //!
 //! It implements the `fixed newstyle` handshake with `NBD_OPT_EXPORT_NAME`, and simple replies.
 
@@ -9,26 +9,25 @@ use std::thread;
 
 use rustix::net::Shutdown;
 
+use super::overlay::{Overlay, OverlayError};
 use super::view::ViewLost;
 use crate::hypervisor::nbd::protocol::{
-    COMMAND_READ, GREETING, OPTION_EXPORT_NAME, OPTION_REPLY_MAGIC, REPLY_UNSUPPORTED, REQUEST_MAGIC,
+    COMMAND_READ, COMMAND_WRITE, GREETING, OPTION_EXPORT_NAME, OPTION_REPLY_MAGIC, REPLY_UNSUPPORTED, REQUEST_MAGIC,
     SIMPLE_REPLY_MAGIC, field,
 };
-use crate::volumes::copy::Disk;
 
-/// `NBD_FLAG_HAS_FLAGS | NBD_FLAG_READ_ONLY`.
-const EXPORT_FLAGS: u16 = 0b11;
+/// `NBD_FLAG_HAS_FLAGS`. Nothing of a copy outlives its job, so it needs no flush.
+const EXPORT_FLAGS: u16 = 0b1;
 const EIO: u32 = 5;
 const MAX_OPTION_BYTES: usize = 8192;
 /// The protocol's default limit.
-const MAX_READ_BYTES: usize = 32 << 20;
+const MAX_REQUEST_BYTES: usize = 32 << 20;
 
 pub struct Export {
     pub image: String,
-    /// At least the size of `disk`, which is followed by zeros.
     pub bytes: u64,
-    pub disk: Arc<Mutex<Box<dyn Disk + Send>>>,
-    /// Gets the error of a failed read.
+    pub disk: Arc<Mutex<Overlay>>,
+    /// Gets the error of a failed request.
     pub fault: Arc<OnceLock<ViewLost>>,
 }
 
@@ -57,37 +56,46 @@ impl Drop for DiskServer {
 }
 
 impl Export {
-    /// Fills `chunk`, which has only zeros, from offset `at`.
-    fn read(&self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
-        let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
-        let stored = usize::try_from(disk.bytes().saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
-        if stored == 0 {
-            return Ok(());
-        }
-        disk.read(at, &mut chunk[..stored]).inspect_err(|error| {
-            self.fault.get_or_init(|| ViewLost::Unreadable { image: self.image.clone(), cause: error.to_string() });
-        })
+    /// Performs a request, and returns its NBD error.
+    fn perform(&self, request: impl FnOnce(&mut Overlay) -> Result<(), OverlayError>) -> u32 {
+        let image = self.image.clone();
+        let fault = match request(&mut self.disk.lock().unwrap_or_else(PoisonError::into_inner)) {
+            Ok(()) => return 0,
+            Err(OverlayError::Base(error)) => ViewLost::Unreadable { image, cause: error.to_string() },
+            Err(OverlayError::Scratch(error)) => ViewLost::Unwritable { image, cause: error.to_string() },
+        };
+        self.fault.get_or_init(|| fault);
+        EIO
     }
 }
 
-/// Serves a client until it sends anything but a valid read.
+/// Serves a client until it sends anything but a valid read or write.
 fn serve(mut client: &UnixStream, exports: &[Export]) -> io::Result<()> {
     let export = negotiate(client, exports)?;
     loop {
         let mut request = [0; 28];
         client.read_exact(&mut request)?;
-        let is_read =
-            field(&request, 0) == REQUEST_MAGIC.to_be_bytes() && field(&request, 6) == COMMAND_READ.to_be_bytes();
+        let command = u16::from_be_bytes(field(&request, 6));
+        let cookie: [u8; 8] = field(&request, 8);
         let at = u64::from_be_bytes(field(&request, 16));
         let bytes = u32::from_be_bytes(field(&request, 24)) as usize;
-        if !is_read || bytes > MAX_READ_BYTES {
+        let is_within = at.checked_add(bytes as u64).is_some_and(|end| end <= export.bytes);
+        if field(&request, 0) != REQUEST_MAGIC.to_be_bytes() || bytes > MAX_REQUEST_BYTES || !is_within {
             return Ok(());
         }
-        let cookie: [u8; 8] = field(&request, 8);
+
         let mut data = vec![0; bytes];
-        let error = if export.read(at, &mut data).is_ok() { 0 } else { EIO };
+        let error = match command {
+            COMMAND_READ => export.perform(|disk| disk.read(at, &mut data)),
+            COMMAND_WRITE => {
+                client.read_exact(&mut data)?;
+                export.perform(|disk| disk.write(at, &data))
+            }
+            _ => return Ok(()),
+        };
+
         client.write_all(&[&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &error.to_be_bytes(), &cookie].concat())?;
-        if error == 0 {
+        if command == COMMAND_READ && error == 0 {
             client.write_all(&data)?;
         }
     }
@@ -130,49 +138,54 @@ mod tests {
     use super::*;
     use crate::volumes::copy::ImageFile;
 
+    fn export(image: File, scratch: File) -> Export {
+        let disk = Overlay::new(Box::new(ImageFile::new(image).unwrap()), scratch);
+        Export { image: "data.img".into(), bytes: 2 << 20, disk: Arc::new(Mutex::new(disk)), fault: <_>::default() }
+    }
+
     /// Serves 1 MiB of the byte 7 as a disk of 2 MiB.
-    fn serve_image(directory: &Path) -> (DiskServer, Arc<OnceLock<ViewLost>>) {
+    fn serve_image(directory: &Path, scratch: File) -> (DiskServer, Arc<OnceLock<ViewLost>>) {
         fs::write(directory.join("data.img"), vec![7; 1 << 20]).unwrap();
-        let disk = Box::new(ImageFile::new(File::open(directory.join("data.img")).unwrap()).unwrap());
-        let fault = Arc::<OnceLock<_>>::default();
-        let export =
-            Export { image: "data.img".into(), bytes: 2 << 20, disk: Arc::new(Mutex::new(disk)), fault: fault.clone() };
+        let export = export(File::options().read(true).write(true).open(directory.join("data.img")).unwrap(), scratch);
+        let fault = Arc::clone(&export.fault);
         (DiskServer::start(UnixListener::bind(directory.join("nbd")).unwrap(), vec![export]).unwrap(), fault)
     }
 
-    fn qemu_io(directory: &Path, mode: &str, commands: &[&str]) -> bool {
+    fn qemu_io(directory: &Path, commands: &[&str]) -> bool {
         let mut qemu = Command::new("qemu-io");
-        qemu.args(["-f", "raw", mode]).args(commands.iter().flat_map(|command| ["-c", command]));
-        qemu.arg("nbd+unix:///0?socket=nbd").current_dir(directory).env("TMPDIR", directory);
-        qemu.output().unwrap().status.success()
+        qemu.args(["-f", "raw"]).args(commands.iter().flat_map(|command| ["-c", command]));
+        qemu.arg("nbd+unix:///0?socket=nbd").current_dir(directory).output().unwrap().status.success()
     }
 
     #[test]
-    fn qemu_writes_only_to_its_own_overlay_and_reads_zeros_beyond_the_image() {
+    fn the_writes_of_one_qemu_reach_the_next_one_but_never_the_image() {
         let directory = tempfile::tempdir().unwrap();
-        let (_server, fault) = serve_image(directory.path());
-        let is_original = ["read -P 7 0 1M", "read -P 0 1M 1M", "read 1020k 8k"];
-        assert!(qemu_io(directory.path(), "--snapshot", &["write -P 9 512 1M", "read -P 9 512 1M", "read -P 7 0 512"]));
-        assert!(!qemu_io(directory.path(), "--misalign", &["write -P 9 0 512"]));
-        assert!(qemu_io(directory.path(), "--read-only", &is_original));
+        let (_server, fault) = serve_image(directory.path(), tempfile::tempfile().unwrap());
+
+        assert!(qemu_io(directory.path(), &["read -P 0 1M 1M", "write -P 9 512 1M", "write -z 4k 4k", "flush"]));
+        assert!(qemu_io(directory.path(), &["read -P 7 0 512", "read -P 0 4k 4k", "read -P 9 8k 1016k"]));
+        assert!(fs::read(directory.path().join("data.img")).unwrap() == vec![7; 1 << 20]);
         assert_eq!(fault.get(), None);
     }
 
     #[test]
-    fn a_failed_read_reaches_qemu_and_the_job() {
+    fn a_failed_read_or_write_reaches_qemu_and_the_job() {
         let directory = tempfile::tempdir().unwrap();
-        let (_server, fault) = serve_image(directory.path());
+        let (_server, fault) = serve_image(directory.path(), tempfile::tempfile().unwrap());
         fs::write(directory.path().join("data.img"), "").unwrap();
-        assert!(!qemu_io(directory.path(), "--read-only", &["read 0 512"]));
+        assert!(!qemu_io(directory.path(), &["read 0 512"]));
         assert!(fault.get().unwrap().to_string().starts_with("cannot read data.img: "));
+
+        let directory = tempfile::tempdir().unwrap();
+        let (_server, fault) = serve_image(directory.path(), File::create("/dev/full").unwrap());
+        assert!(!qemu_io(directory.path(), &["write 0 512"]));
+        assert!(matches!(fault.get(), Some(ViewLost::Unwritable { .. })), "the image is not damaged");
     }
 
     #[test]
     fn any_bytes_end_a_connection_without_a_panic() {
         let mut random = fastrand::Rng::with_seed(1);
-        let disk: Box<dyn Disk + Send> = Box::new(ImageFile::new(tempfile::tempfile().unwrap()).unwrap());
-        let exports =
-            [Export { image: String::new(), bytes: 512, disk: Arc::new(Mutex::new(disk)), fault: <_>::default() }];
+        let exports = [export(tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap())];
         let valid =
             [&b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x010"[..], &REQUEST_MAGIC.to_be_bytes(), &[0; 23], &[1]].concat();
         for _ in 0..2000 {

@@ -1,11 +1,14 @@
-//! Starts the runner of a copy, with what the launcher gives to that of an instance.
+//! Starts and stops the runner of a copy, as the launcher does for that of an instance.
 
 use std::error::Error;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::Instant;
 
+use blixard_model::types::ExitCause;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::process::Child;
 use tokio::runtime::Handle;
 
@@ -13,13 +16,27 @@ use super::directory::listen;
 use super::isolation::{self, Obstacle, Substitutes};
 use super::protocol::Plan;
 use crate::account::AccountIds;
-use crate::guest::{cloud_init, credentials, login, saved_files};
+use crate::guest::cloud_init::{self, CloudInitError};
+use crate::guest::credentials::{self, CredentialsError};
+use crate::guest::directory_shares::{self, DirectoryShareError};
+use crate::guest::{login, saved_files};
+use crate::hypervisor::shutdown::Hypervisor;
 use crate::import::seed;
 use crate::runner::Runner;
 use crate::shell::quoted;
 
+/// The variable in which the unit names the host's virtiofsd.
+const VIRTIOFSD_VARIABLE: &str = "BLIXARD_VIRTIOFSD";
+
 /// Why a runner cannot start. The launcher would fail to start an instance for the same reason.
 pub type StartError = Box<dyn Error + Send + Sync>;
+
+/// Returns whether the host lacks a secret or a directory, which the switch to the new system may install.
+pub fn is_unmet_need(error: &StartError) -> bool {
+    matches!(error.downcast_ref(), Some(CredentialsError::Read { .. }))
+        || matches!(error.downcast_ref(), Some(CloudInitError::Read { .. }))
+        || matches!(error.downcast_ref(), Some(DirectoryShareError::Unreadable { .. }))
+}
 
 /// Starts the runner as the VM user, with pipes for its console and its messages. Must be called in a Tokio runtime.
 pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Result<Child, StartError> {
@@ -28,15 +45,21 @@ pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Res
     let work_dir = &plan.work_dir;
     owner.join_groups()?;
     seed::create_missing(runner, work_dir, owner)?;
+
     let wrapper = format!("{} gate isolate --", quoted(&std::env::current_exe()?.to_string_lossy()));
     let mut command = runner.qemu_script().and_then(|script| script.through(&wrapper)).ok_or(Obstacle::Runner)?;
     let runtime = Handle::current();
+
     owner.run_as(|| {
-        let substitutes = Substitutes { stand_ins: plan.stand_ins.clone(), shares: serve_shares(runner, plan)? };
+        directory_shares::check_access(runner)?;
+        let shares = serve_shares(runner, plan)?;
+        let substitutes = Substitutes { stand_ins: plan.stand_ins.clone(), shares, is_read_only: !plan.has_overlays };
+
         credentials::install(work_dir, credentials::read(runner, unit)?)?;
         cloud_init::install(runner, unit, work_dir)?;
         saved_files::install(runner, work_dir, unit.generation, None, plan.saved_files.clone())?;
         login::install(work_dir, Ok(public_key))?;
+
         command.current_dir(work_dir).env("TMPDIR", work_dir).env_remove("NOTIFY_SOCKET");
         command.env(isolation::VARIABLE, serde_json::to_string(&substitutes)?);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -49,13 +72,33 @@ pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Res
 fn serve_shares(runner: &Runner, plan: &Plan) -> io::Result<Vec<(PathBuf, String)>> {
     let mut sockets = Vec::new();
     for (number, share) in runner.virtiofs_shares().into_iter().enumerate() {
-        let Some(daemon) = isolation::share_daemon(runner, &share) else { continue };
         let socket = format!(".share-{number}");
         let listener = OwnedFd::from(listen(&plan.work_dir, &socket)?);
+
         // The daemon of the store expects its socket as descriptor 3, and that of a directory as descriptor 0.
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", r#"exec "$0" 3<&0"#]).arg(daemon).env_remove("NOTIFY_SOCKET").stdin(listener).spawn()?;
+        shell.args(["-c", r#"exec "$0" "$@" 3<&0"#]);
+        if let Some(daemon) = isolation::share_daemon(runner, &share) {
+            shell.arg(daemon);
+        } else {
+            // The runner of a pinned VM brings no daemon. The job has refused any such share but one of the store.
+            shell.arg(std::env::var_os(VIRTIOFSD_VARIABLE).unwrap_or_else(|| "virtiofsd".into()));
+            shell.args(["--fd=3", "--sandbox=none", "--inode-file-handles=never", "--shared-dir"]).arg(&share.source);
+        }
+        shell.env_remove("NOTIFY_SOCKET").stdin(listener).spawn()?;
         sockets.push((share.socket, socket));
     }
     Ok(sockets)
+}
+
+/// Shuts the guest of the runner `pid` down within its stop timeout, and returns how that has ended. This blocks.
+pub fn shut_down(plan: &Plan, owner: &AccountIds, pid: Pid) -> Result<ExitCause, StartError> {
+    let unit = &plan.system.unit;
+    let main = pidfd_open(pid, PidfdFlags::empty())?;
+    let runner = Runner::of(&unit.runner);
+    Ok(owner.run_as(|| {
+        let hypervisor =
+            Hypervisor { runner: &runner, work_dir: &plan.work_dir, pid, main: &main, processes: &|| vec![pid] };
+        hypervisor.shut_down(Instant::now() + unit.stop_timeout())
+    })??)
 }

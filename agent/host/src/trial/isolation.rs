@@ -4,10 +4,12 @@
 //! disconnects it from the host's Unix sockets, which no namespace separates.
 
 use std::ffi::OsString;
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, ExitCode};
 
+use rustix::fs::Access;
 use serde::{Deserialize, Serialize};
 
 use super::directory::DISK_SOCKET_OF_RUNNER;
@@ -21,6 +23,9 @@ use crate::shell::word;
 pub(super) const VARIABLE: &str = "BLIXARD_TRIAL";
 /// The exit status of [`execute`] after a refusal, which is the last line of its standard error.
 pub(super) const REFUSED: u8 = 79;
+/// The same, if QEMU needs a file of the host that it cannot read.
+pub(super) const MISSING_FILE: u8 = 80;
+const STORE: &str = "/nix/store";
 
 /// What a VM has that a copy cannot.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -52,41 +57,52 @@ pub(super) struct Substitutes {
     pub stand_ins: Vec<FileIdentity>,
     /// The socket of each share in the runner, with that of the copy's own daemon.
     pub shares: Vec<(PathBuf, String)>,
+    /// Whether the disk server refuses writes.
+    pub is_read_only: bool,
 }
 
-/// Checks what can be known without running the runner.
-///
-/// # Errors
-/// Returns the first obstacle.
-pub fn check(runner: &Runner) -> Result<(), Obstacle> {
-    let script = runner.qemu_script().filter(|script| script.through("").is_some()).ok_or(Obstacle::Runner)?;
+/// Returns the obstacles that can be known without running the runner.
+pub fn obstacles(runner: &Runner) -> Vec<Obstacle> {
+    let Some(script) = runner.qemu_script().filter(|script| script.through("").is_some()) else {
+        return vec![Obstacle::Runner];
+    };
+
     let usb = runner.usb_devices().iter().map(ToString::to_string).collect();
-    if let Some(device) = [runner.devices(), usb].concat().into_iter().next() {
-        return Err(Obstacle::Device(device));
-    }
-    if let Some(macvtap) = macvtap::from_runner(runner).unwrap_or_default().into_iter().next() {
-        return Err(Obstacle::Macvtap(macvtap.name));
-    }
+    let mut obstacles: Vec<_> = [runner.devices(), usb].concat().into_iter().map(Obstacle::Device).collect();
+    let macvtaps = macvtap::from_runner(runner).unwrap_or_default();
+    obstacles.extend(macvtaps.into_iter().map(|macvtap| Obstacle::Macvtap(macvtap.name)));
     if !matches!(SharedStorage::of_runner(runner), Ok(None)) {
-        return Err(Obstacle::SharedStorage);
-    }
-    if let Some(share) = runner.virtiofs_shares().iter().find(|share| share_daemon(runner, share).is_none()) {
-        return Err(Obstacle::Share(share.source.display().to_string()));
+        obstacles.push(Obstacle::SharedStorage);
     }
     if runner.script().uses_huge_pages() {
-        return Err(Obstacle::HugePages);
+        obstacles.push(Obstacle::HugePages);
     }
-    let arguments = script.literal_arguments();
-    let mut options = arguments.windows(2).filter(|pair| !pair[1].contains('$'));
-    options.try_for_each(|pair| rewrite(&pair[0], &pair[1], &Substitutes::default()).map(drop))
+
+    // Each of those also shows in QEMU's options, which would only repeat it.
+    if obstacles.is_empty() {
+        let arguments = script.literal_arguments();
+        let options = arguments.windows(2).filter(|pair| !pair[1].contains('$'));
+        obstacles.extend(options.filter_map(|pair| rewrite(&pair[0], &pair[1], &Substitutes::default()).err()));
+    }
+    for share in runner.virtiofs_shares() {
+        if share_daemon(runner, &share).is_none() && !is_in_store(&share.source) {
+            obstacles.push(Obstacle::Share(share.source.display().to_string()));
+        }
+    }
+    obstacles
 }
 
 /// Returns the runner's command that serves a share read-only, if it has one.
 pub(super) fn share_daemon(runner: &Runner, share: &Share) -> Option<PathBuf> {
     match runner.directory_share_daemon(share) {
-        None if share.source == Path::new("/nix/store") => runner.store_share_daemon(),
+        None if share.source == Path::new(STORE) => runner.store_share_daemon(),
         daemon => daemon,
     }
+}
+
+/// Returns whether a share is of the Nix store, which every user can read, and no guest can write.
+fn is_in_store(source: &Path) -> bool {
+    source.starts_with(STORE) && !source.components().any(|part| part == Component::ParentDir)
 }
 
 /// Executes QEMU, which is the first word of `command`. Returns only on failure.
@@ -97,16 +113,33 @@ pub fn execute(command: &[OsString]) -> ExitCode {
         Some((arguments, substitutes)) => isolate(&arguments, &substitutes),
         None => Err(Obstacle::Runner),
     };
-    match isolated {
-        Ok(arguments) => {
-            eprintln!("cannot execute {}: {}", word(&command[0]), Command::new(&command[0]).args(arguments).exec());
-            ExitCode::FAILURE
-        }
+    let arguments = match isolated {
+        Ok(arguments) => arguments,
         Err(obstacle) => {
             eprintln!("{obstacle}");
-            ExitCode::from(REFUSED)
+            return ExitCode::from(REFUSED);
+        }
+    };
+
+    for path in host_files(&arguments) {
+        if let Err(error) = rustix::fs::access(&path, Access::READ_OK) {
+            eprintln!("cannot read {}: {}", word(&path), io::Error::from(error));
+            return ExitCode::from(MISSING_FILE);
         }
     }
+
+    eprintln!("cannot execute {}: {}", word(&command[0]), Command::new(&command[0]).args(arguments).exec());
+    ExitCode::FAILURE
+}
+
+/// Returns the credentials, disks and shares that QEMU opens outside the copy's directory and the store.
+fn host_files(arguments: &[String]) -> Vec<PathBuf> {
+    let named = arguments.windows(2).filter_map(|pair| match pair[0].trim_start_matches('-') {
+        "fw_cfg" | "drive" => Fields::parse(&pair[1]).get("file"),
+        "fsdev" | "virtfs" => Fields::parse(&pair[1]).get("path"),
+        _ => None,
+    });
+    named.map(PathBuf::from).filter(|path| path.is_absolute() && !is_in_store(path)).collect()
 }
 
 fn isolate(arguments: &[String], substitutes: &Substitutes) -> Result<Vec<String>, Obstacle> {
@@ -137,16 +170,7 @@ fn rewrite(option: &str, value: &str, substitutes: &Substitutes) -> Result<Optio
         "device" if ["vfio-", "usb-host", "vhost-scsi"].iter().any(|prefix| kind.starts_with(prefix)) => {
             return Err(Obstacle::Device(value.to_owned()));
         }
-        "fsdev" | "virtfs" => {
-            let source = fields.get("path").unwrap_or_default();
-            if !fields.is_read_only() {
-                return Err(Obstacle::WritableShare(source));
-            }
-            if !source.starts_with('/') {
-                return Err(Obstacle::Share(source));
-            }
-            true
-        }
+        "fsdev" | "virtfs" => return rewrite_share(fields).map(Some),
         "netdev" | "nic" | "net" => {
             let is_opened_by_qemu = ["fd", "fds", "helper"].iter().all(|key| fields.get(key).is_none());
             is_opened_by_qemu && ["tap", "user", "hubport", "nic", "none"].contains(&kind.as_str())
@@ -159,6 +183,17 @@ fn rewrite(option: &str, value: &str, substitutes: &Substitutes) -> Result<Optio
     if is_allowed { Ok(Some(value.to_owned())) } else { Err(Obstacle::Option(name.to_owned(), value.to_owned())) }
 }
 
+fn rewrite_share(mut share: Fields) -> Result<String, Obstacle> {
+    let source = share.get("path").unwrap_or_default();
+    if !share.is_read_only() {
+        if !is_in_store(Path::new(&source)) {
+            return Err(Obstacle::WritableShare(source));
+        }
+        share.set("readonly", "on");
+    }
+    if source.starts_with('/') { Ok(share.to_string()) } else { Err(Obstacle::Share(source)) }
+}
+
 fn rewrite_drive(mut drive: Fields, substitutes: &Substitutes) -> Result<String, Obstacle> {
     if drive.0.iter().any(|field| field.starts_with("file.")) {
         return Err(Obstacle::Option("drive".to_owned(), drive.to_string()));
@@ -167,7 +202,7 @@ fn rewrite_drive(mut drive: Fields, substitutes: &Substitutes) -> Result<String,
     let identity = FileIdentity::of(Path::new(&file));
     if let Some(index) = substitutes.stand_ins.iter().position(|stand_in| Some(*stand_in) == identity) {
         drive.set("file", &format!("nbd+unix:///{index}?socket={DISK_SOCKET_OF_RUNNER}"));
-        if !drive.is_read_only() {
+        if substitutes.is_read_only && !drive.is_read_only() {
             // QEMU then writes to an unlinked overlay in `TMPDIR`.
             drive.set("snapshot", "on");
         }

@@ -1,47 +1,38 @@
-//! The main process of a copy's unit. It starts the runner, checks the guest, and reports to the job.
+//! The main process of a copy's unit. It starts the runner, has the guest examined, and reports to the job.
 
 use std::io;
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::ExitStatus;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_model::types::HealthCheck;
+use blixard_model::types::ExitCause;
 use blixard_model::unit::GuestAccess;
-use blixard_model::untrusted::abbreviate;
-use blixard_sys::duration::age;
 use blixard_sys::{ErrorText, error_chain};
+use rustix::process::Pid;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Child;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 
 use super::attach::{self, Output, Server};
-use super::protocol::{self, Failure, JOB_SOCKET, Plan, Report, System};
-use super::verdict::{CheckResult, Judge, Verdict};
-use super::{TrialName, directory, hypervisor, isolation, network};
+use super::console::{self, ConsoleReader};
+use super::examiner::{Examiner, last_lines};
+use super::exit::{RunnerExit, unmet_need};
+use super::hypervisor::{self, StartError};
+use super::protocol::{self, Failure, JOB_SOCKET, Plan, Report};
+use super::{TrialName, directory, network};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::files::pinned::Pinned;
-use crate::guest::exec::{self, Connection, FIRST_ATTEMPT_TIMEOUT, SSH_PORT};
+use crate::guest::exec::{self, FIRST_ATTEMPT_TIMEOUT, SSH_PORT};
 use crate::guest::login_key::LoginKey;
-use crate::health::run_check;
+use crate::memory_events::MemoryEvents;
 use crate::run_dir::{self, RunDir};
 use crate::runner::Runner;
-use crate::shell::quoted;
 
-/// The pause between two checks is as long as the last one took, within these limits.
-const MIN_PAUSE: Duration = Duration::from_millis(250);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Timeout for a command that reads the guest's failed units or their logs.
-const INSPECTION_TIMEOUT: Duration = Duration::from_secs(20);
+const SSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the output of a runner may continue after its exit, because it has left a process behind.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-const LIST_FAILED_UNITS: &str = "systemctl list-units --state=failed,auto-restart --no-legend --plain --full";
-const MAX_LOGGED_UNITS: usize = 5;
-const LOG_LINES: usize = 15;
-const MAX_LINE_BYTES: usize = 300;
 
 /// Runs a copy until it ends, or its job does. systemd then kills the unit's other processes.
 ///
@@ -58,11 +49,16 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
         let mut from_job = BufReader::new(from_job);
         let mut plan = String::new();
         from_job.read_line(&mut plan).await?;
-        let plan: Plan = serde_json::from_str(&plan)?;
+        let plan: Arc<Plan> = Arc::new(serde_json::from_str(&plan)?);
 
-        let job = Job(Mutex::new(to_job));
+        let job = Job { reports: Mutex::new(to_job), shutdown_request: Notify::new() };
+        let read_requests = async {
+            while from_job.read_u8().await.is_ok() {
+                job.shutdown_request.notify_one();
+            }
+        };
         tokio::select! {
-            _closed = from_job.read_u8() => {}
+            () = read_requests => {}
             last = boot(&plan, &directory, dnsmasq, &job) => {
                 let aborted = |error| Report::Aborted(format!("cannot set up the copy: {}", error_chain(&error)));
                 job.send(last.unwrap_or_else(aborted)).await;
@@ -76,25 +72,31 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
     ended
 }
 
-struct Job(Mutex<OwnedWriteHalf>);
+/// The sandbox's connection to its job.
+pub(super) struct Job {
+    reports: Mutex<OwnedWriteHalf>,
+    shutdown_request: Notify,
+}
 
 impl Job {
-    async fn send(&self, report: Report) {
+    pub(super) async fn send(&self, report: Report) {
         // If the job has exited, the sandbox is about to notice.
-        _ = self.0.lock().await.write_all(&protocol::line(&report)).await;
+        _ = self.reports.lock().await.write_all(&protocol::line(&report)).await;
     }
 }
 
 /// Boots the copy, and returns the report of its end.
-async fn boot(plan: &Plan, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
+async fn boot(plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
     let runner = Runner::of(&plan.system.unit.runner);
     let owner = AccountIds::lookup(&plan.account, Some(KVM_GROUP)).map_err(io::Error::other)?;
+    console::log(format!("blixard test copy: booting {}", plan.system.unit.runner).as_bytes());
 
     let login = directory.join(attach::LOGIN_KEY);
     let public_key = if runner.expects_login_key() { Some(create_key(&login)?) } else { None };
     let addresses = network::create(&plan.system, owner.uid, dnsmasq)?;
     let guest_agent = if public_key.is_none() && runner.has_guest_agent() { Some(plan.work_dir.clone()) } else { None };
-    let access = GuestAccess { addresses, guest_agent, login, ..GuestAccess::default() };
+    let forwarded_ports = runner.script().forwarded_ports();
+    let access = GuestAccess { addresses, guest_agent, login, forwarded_ports, ..GuestAccess::default() };
 
     let listener = directory::listen(directory, attach::SOCKET)?;
     listener.set_nonblocking(true)?;
@@ -102,23 +104,24 @@ async fn boot(plan: &Plan, directory: &Path, dnsmasq: &Path, job: &Job) -> io::R
 
     let mut child = match hypervisor::start(plan, &owner, public_key) {
         Ok(child) => child,
-        Err(error) => {
-            let reason = format!("it cannot start: {}", ErrorText::of(&*error).message);
-            return Ok(Report::Exited(Failure { reason, ..Failure::default() }));
-        }
+        Err(error) => return Ok(report_of_failed_start(&error)),
     };
+    let pid = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).expect("the child has not been awaited");
 
     let console = Arc::new(Output::new());
+    let console_reader = std::sync::Mutex::new(ConsoleReader::new(Instant::now()));
     let keyboard = Mutex::new(child.stdin.take().expect("stdin is piped"));
     let server = Server { addresses: access.addresses.clone(), console: Arc::clone(&console), keyboard };
     job.send(Report::Started { has_network: !access.addresses.is_empty() }).await;
 
+    let examiner = Examiner { plan, access: &access, console: &console, console_reader: &console_reader, job };
     let observe = async {
-        tokio::join!(server.run(listener), await_ssh(&access, job), judge(&plan.system, &access, &console, job));
+        let examine = async { job.send(examiner.verdict().await).await };
+        tokio::join!(server.run(listener), await_ssh(&access, job), examine, serve_shutdown(plan, owner, pid, job));
         std::future::pending().await
     };
     tokio::select! {
-        exited = await_exit(child, &console) => exited,
+        exited = await_exit(child, &console, &console_reader) => Ok(exited?.into_report()),
         never = observe => never,
     }
 }
@@ -130,12 +133,26 @@ fn create_key(path: &Path) -> io::Result<String> {
     Ok(key.public)
 }
 
+fn report_of_failed_start(error: &StartError) -> Report {
+    let cause = ErrorText::of(&**error).message;
+    if hypervisor::is_unmet_need(error) {
+        return Report::Aborted(unmet_need(&cause));
+    }
+    Report::Exited(Failure { reason: format!("it cannot start: {cause}"), detail: cause, ..Failure::default() })
+}
+
 /// Records the runner's output until it exits.
-async fn await_exit(mut child: Child, console: &Output) -> io::Result<Report> {
+async fn await_exit(
+    mut child: Child,
+    console: &Output,
+    console_reader: &std::sync::Mutex<ConsoleReader>,
+) -> io::Result<RunnerExit> {
+    let reader = || console_reader.lock().unwrap_or_else(PoisonError::into_inner);
     let messages = Output::new();
-    let stdout = child.stdout.take().expect("stdout is piped");
-    let stderr = child.stderr.take().expect("stderr is piped");
-    let mut recording = std::pin::pin!(async { tokio::join!(console.record(stdout), messages.record(stderr)) });
+    let stdout =
+        console.record(child.stdout.take().expect("stdout is piped"), |read| reader().read(read, Instant::now()));
+    let stderr = messages.record(child.stderr.take().expect("stderr is piped"), |_| {});
+    let mut recording = std::pin::pin!(async { tokio::join!(stdout, stderr) });
     let status = tokio::select! {
         status = child.wait() => {
             _ = tokio::time::timeout(DRAIN_TIMEOUT, recording).await;
@@ -143,27 +160,21 @@ async fn await_exit(mut child: Child, console: &Output) -> io::Result<Report> {
         }
         _ = &mut recording => child.wait().await,
     };
-    Ok(report_of_exit(status?, last_lines(&console.tail()), last_lines(&messages.tail())))
-}
 
-fn report_of_exit(status: ExitStatus, console: Vec<String>, messages: Vec<String>) -> Report {
-    if status.code() == Some(isolation::REFUSED.into()) {
-        return Report::Aborted(format!("it cannot be isolated: {}", messages.last().map_or("", String::as_str)));
+    reader().flush(Instant::now());
+    let messages = last_lines(&messages.tail());
+    for message in &messages {
+        console::log(message.as_bytes());
     }
-    if status.signal() == Some(libc::SIGKILL) {
-        return Report::Aborted("its hypervisor was killed, probably because the host ran out of memory".to_owned());
-    }
-    // QEMU handles SIGTERM, and exits with 0 as if the guest had powered off.
-    if let Some(message) = messages.iter().find(|message| message.contains("terminating on signal")) {
-        return Report::Aborted(format!("its hypervisor was stopped: {message}"));
-    }
-    let reason = if status.success() {
-        "the guest has powered off, rebooted or crashed".to_owned()
-    } else {
-        format!("its runner has ended with {status}")
-    };
-    let log = if status.success() { console } else { [console, messages].concat() };
-    Report::Exited(Failure { reason, units: Vec::new(), log })
+
+    let memory = MemoryEvents::of_own_unit();
+    Ok(RunnerExit {
+        status: status?,
+        cause: reader().cause_at_exit(Instant::now()),
+        has_exceeded_memory_limit: memory.has_oom_kill && memory.has_reached_limit,
+        console: last_lines(&console.tail()),
+        messages,
+    })
 }
 
 async fn await_ssh(access: &GuestAccess, job: &Job) {
@@ -171,96 +182,22 @@ async fn await_ssh(access: &GuestAccess, job: &Job) {
         return;
     }
     while exec::connect(&access.addresses, SSH_PORT, FIRST_ATTEMPT_TIMEOUT).await.is_err() {
-        tokio::time::sleep(MIN_PAUSE).await;
+        tokio::time::sleep(SSH_POLL_INTERVAL).await;
     }
     job.send(Report::Listening).await;
 }
 
-/// Checks the guest's readiness until there is a verdict, and reports that.
-async fn judge(system: &System, access: &GuestAccess, console: &Output, job: &Job) {
-    let verdict = match &system.unit.ready {
-        None => Report::Unchecked,
-        Some(check) => match await_readiness(system, check, access, job).await {
-            Ok(()) => Report::Ready,
-            Err(reason) => Report::Unready(inspect(reason, access, console).await),
-        },
-    };
-    job.send(verdict).await;
-}
+/// Shuts the guest down once the job requests that. A success is reported as the runner's exit.
+async fn serve_shutdown(plan: &Arc<Plan>, owner: AccountIds, pid: Pid, job: &Job) {
+    job.shutdown_request.notified().await;
 
-/// Returns the reason if the guest does not become ready.
-async fn await_readiness(system: &System, check: &HealthCheck, access: &GuestAccess, job: &Job) -> Result<(), String> {
-    let started = Instant::now();
-    let start_timeout = system.unit.start_timeout(true).expect("there is a default");
-    let mut judge = Judge::new(system.settle, start_timeout);
-    let mut reason = String::new();
-
-    loop {
-        let began = Instant::now();
-        let checked = run_check(check, &|| access.clone(), system.unit.checks.ready.timeout()).await;
-        let result = match &checked {
-            Ok(()) => CheckResult::Passed,
-            Err(error) if error.is_broken() => CheckResult::Broken,
-            Err(_) => CheckResult::Failed,
-        };
-
-        let latest = checked.err().map(|error| abbreviate(&error.to_string(), MAX_LINE_BYTES)).unwrap_or_default();
-        if latest != reason {
-            reason = latest;
-            job.send(Report::Waiting(reason.clone())).await;
-        }
-
-        match judge.record(result, started.elapsed()) {
-            Some(Verdict::Ready) => return Ok(()),
-            Some(Verdict::Unready) if result == CheckResult::Broken => return Err(reason),
-            Some(Verdict::Unready) => {
-                let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-                return Err(format!("after {}, {reason}", age(elapsed_ms)));
-            }
-            None => tokio::time::sleep(began.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)).await,
-        }
-    }
-}
-
-/// Reads the guest's failed units and their logs. If it has none, or does not say, the log is the end of its console.
-async fn inspect(reason: String, access: &GuestAccess, console: &Output) -> Failure {
-    let output = async |command: &str| {
-        exec::output(access, command, INSPECTION_TIMEOUT, Connection::Shared).await.unwrap_or_default()
-    };
-    let listing = if access.login.exists() { output(LIST_FAILED_UNITS).await } else { String::new() };
-    let units: Vec<_> = listing.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();
-    let mut log = if units.is_empty() { last_lines(&console.tail()) } else { Vec::new() };
-    for (number, unit) in units.iter().enumerate() {
-        log.push(format!("{}:", abbreviate(unit, MAX_LINE_BYTES)));
-        if number < MAX_LOGGED_UNITS {
-            let command = format!("journalctl --boot --output=cat --lines={LOG_LINES} --unit={}", quoted(unit));
-            log.extend(last_lines(output(&command).await.as_bytes()).iter().map(|line| format!("  {line}")));
-        }
-    }
-    Failure { reason, units, log }
-}
-
-/// Returns the last lines that are not blank, shortened and without control characters.
-fn last_lines(output: &[u8]) -> Vec<String> {
-    let text = String::from_utf8_lossy(output);
-    let lines: Vec<_> = text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].iter().map(|line| abbreviate(line, MAX_LINE_BYTES)).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_refused_or_killed_hypervisor_is_no_failure_of_the_guest() {
-        let report = |wait_status| {
-            report_of_exit(ExitStatus::from_raw(wait_status), last_lines(b"panic\x1b[0m\r\n\n"), last_lines(b"a\nb\n"))
-        };
-        assert_eq!(report(79 << 8), Report::Aborted("it cannot be isolated: b".to_owned()));
-        assert!(matches!(report(libc::SIGKILL), Report::Aborted(_)));
-        let terminated = last_lines(b"qemu-system-x86_64: terminating on signal 15 from pid 812 (earlyoom)\n");
-        assert!(matches!(report_of_exit(ExitStatus::default(), Vec::new(), terminated), Report::Aborted(_)));
-        assert!(matches!(report(0), Report::Exited(Failure { log, .. }) if log == [r"panic\u001b[0m"]));
-        assert!(matches!(report(1 << 8), Report::Exited(Failure { log, .. }) if log.ends_with(&["b".to_owned()])));
+    let plan = Arc::clone(plan);
+    let outcome = tokio::task::spawn_blocking(move || hypervisor::shut_down(&plan, &owner, pid)).await;
+    let cause = outcome.expect("a panic aborts the process").unwrap_or_else(|error| {
+        eprintln!("blixard test copy: cannot shut the guest down: {}", error_chain(&*error));
+        ExitCause::NoShutdownRequest
+    });
+    if cause != ExitCause::Shutdown {
+        job.send(Report::NotShutDown(cause)).await;
     }
 }

@@ -9,7 +9,7 @@ pub enum CheckResult {
     Passed,
     /// The guest may still be booting.
     Failed,
-    /// The guest has booted, and reports a fault.
+    /// The guest reports a fault.
     Broken,
 }
 
@@ -21,30 +21,34 @@ pub enum Verdict {
 
 /// All times count from the start of the copy.
 pub struct Judge {
-    /// How long the check must keep passing.
+    /// How long the check must keep passing. A broken service has as long to succeed after a restart.
     settle: Duration,
     /// From this time on, a failed check is final.
     deadline: Duration,
-    has_booted: bool,
-    passing_since: Option<Duration>,
+    has_passed: bool,
+    /// The latest result, and since when all checks have had it.
+    streak: (CheckResult, Duration),
 }
 
 impl Judge {
     pub const fn new(settle: Duration, start_timeout: Duration) -> Self {
-        Self { settle, deadline: start_timeout, has_booted: false, passing_since: None }
+        Self { settle, deadline: start_timeout, has_passed: false, streak: (CheckResult::Failed, Duration::ZERO) }
     }
 
     /// Records a check that has ended at `now`. Returns `None` if more checks are needed.
     pub fn record(&mut self, result: CheckResult, now: Duration) -> Option<Verdict> {
-        if result != CheckResult::Failed && !std::mem::replace(&mut self.has_booted, true) {
-            // This leaves time for a service that succeeds after a restart.
-            self.deadline = now + self.settle;
+        if result != self.streak.0 {
+            self.streak = (result, now);
         }
+        let is_settled = now >= self.streak.1 + self.settle;
+
         if result == CheckResult::Passed {
-            return (now >= *self.passing_since.get_or_insert(now) + self.settle).then_some(Verdict::Ready);
+            if !std::mem::replace(&mut self.has_passed, true) {
+                self.deadline = now + self.settle;
+            }
+            return is_settled.then_some(Verdict::Ready);
         }
-        self.passing_since = None;
-        (now >= self.deadline).then_some(Verdict::Unready)
+        (now >= self.deadline || result == CheckResult::Broken && is_settled).then_some(Verdict::Unready)
     }
 }
 
@@ -76,6 +80,8 @@ mod tests {
     #[test]
     fn only_a_copy_that_has_not_booted_gets_its_whole_start_timeout() {
         assert_eq!(verdict(3, "fffffff"), Some((6, Verdict::Unready)));
+        assert_eq!(verdict(3, "fbbbb"), Some((4, Verdict::Unready)));
+        assert_eq!(verdict(3, "bbfffpppp"), Some((8, Verdict::Ready)), "its service starts slowly after a restart");
         assert_eq!(verdict(3, "fffffpfpppp"), Some((10, Verdict::Ready)));
         assert_eq!([verdict(0, "fb"), verdict(0, "fp")], [Some((1, Verdict::Unready)), Some((1, Verdict::Ready))]);
     }

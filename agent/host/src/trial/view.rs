@@ -1,15 +1,18 @@
 //! The disks from which a copy boots, as they were at one point in time. Nothing is copied that can be read in place.
+//!
+//! What a copy writes stays in the view, so the next boot finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use blixard_model::types::InstanceId;
 use rustix::process::Pid;
 
 use super::disk_server::Export;
+use super::overlay::Overlay;
 use crate::backup::capture::open_images;
-use crate::backup::capture::qemu_snapshot::{Priority, Snapshot};
+use crate::backup::capture::qemu_snapshot::{BREAKS_SNAPSHOTS_SINCE, Priority, Snapshot};
 use crate::backup::catalog::Backup;
 use crate::backup::error::OperationError;
 use crate::backup::guest::{GuestControl, RunState};
@@ -48,18 +51,20 @@ pub enum ViewLost {
     Replaced,
     #[error("cannot read {image}: {cause}")]
     Unreadable { image: String, cause: String },
+    #[error("cannot keep what the copy writes to {image}: {cause}")]
+    Unwritable { image: String, cause: String },
 }
 
 pub struct View {
     disks: BTreeMap<String, SizedDisk>,
-    /// The first read that has failed.
+    /// The first request that has failed.
     fault: Arc<OnceLock<ViewLost>>,
     original: Option<Original>,
 }
 
 struct SizedDisk {
     bytes: u64,
-    disk: Arc<Mutex<Box<dyn Disk + Send>>>,
+    disk: Arc<Mutex<Overlay>>,
 }
 
 /// The instance whose present data a view shows.
@@ -73,10 +78,18 @@ struct Original {
 }
 
 impl View {
-    fn new(disks: BTreeMap<String, Box<dyn Disk + Send>>, original: Option<Original>) -> Self {
-        let sized = |disk: Box<dyn Disk + Send>| SizedDisk { bytes: disk.bytes(), disk: Arc::new(Mutex::new(disk)) };
-        let disks = disks.into_iter().map(|(image, disk)| (image, sized(disk))).collect();
-        Self { disks, fault: Arc::default(), original }
+    fn new(
+        bases: BTreeMap<String, Box<dyn Disk + Send>>,
+        scratch: &Path,
+        original: Option<Original>,
+    ) -> Result<Self, OperationError> {
+        let mut disks = BTreeMap::new();
+        for (image, base) in bases {
+            let bytes = base.bytes();
+            let overlay = Overlay::new(base, anonymous_file(scratch).map_err(OperationError::writing(scratch))?);
+            disks.insert(image, SizedDisk { bytes, disk: Arc::new(Mutex::new(overlay)) });
+        }
+        Ok(Self { disks, fault: Arc::default(), original })
     }
 
     /// Returns a view of `images`, which are the instance's volumes on this host. Its guest is never paused or frozen, so
@@ -129,7 +142,7 @@ impl View {
             };
             disks.insert(image, disk);
         }
-        Ok(Self::new(disks, Some(original)))
+        Ok(Self::new(disks, volumes.root(), Some(original))?)
     }
 
     /// Returns a view of a backup or snapshot. If the store cannot be read in place, it is fetched into unnamed files in
@@ -164,7 +177,7 @@ impl View {
             store.read(backup, image, Some(&file), progress)?;
             disks.insert(image.clone(), Box::new(ImageFile::new(file).map_err(OperationError::reading(image))?));
         }
-        Ok(Self::new(disks, None))
+        Self::new(disks, scratch, None)
     }
 
     /// # Errors
@@ -172,6 +185,18 @@ impl View {
     pub fn check(&self) -> Result<(), ViewLost> {
         self.original.as_ref().map_or(Ok(()), Original::check)?;
         self.fault.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Returns whether the view shows the present data of a guest that is not running on this host.
+    pub fn is_of_stopped_guest(&self) -> bool {
+        self.original.as_ref().is_some_and(|original| original.hypervisor.is_none())
+    }
+
+    /// Forgets what copies have written.
+    pub fn reset(&self) {
+        for SizedDisk { disk, .. } in self.disks.values() {
+            disk.lock().unwrap_or_else(PoisonError::into_inner).reset();
+        }
     }
 
     /// Gives each disk its name in `names`.
@@ -206,6 +231,18 @@ impl View {
         };
         self.disks.iter().map(export).collect()
     }
+}
+
+/// Returns why the volumes of a running guest cannot be viewed, as far as its runner shows that.
+pub fn obstacles_while_running(runner: &Runner) -> Vec<&'static str> {
+    let Some(script) = runner.qemu_script() else { return Vec::new() };
+    let has_other_format = runner.declared_volumes().unwrap_or_default().iter().any(|volume| !volume.is_raw());
+    let obstacles = [
+        (script.version().is_some_and(|version| version < BREAKS_SNAPSHOTS_SINCE), "its QEMU is older than 10.1"),
+        (runner.script().monitor_socket().is_none(), "its QEMU has no monitor socket"),
+        (has_other_format, "a volume is not a raw image"),
+    ];
+    obstacles.into_iter().filter(|(is_found, _)| *is_found).map(|(_, obstacle)| obstacle).collect()
 }
 
 impl Original {

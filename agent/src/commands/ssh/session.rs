@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use blixard_host::shell;
@@ -39,7 +39,18 @@ pub struct CopyLogin {
 
 impl Session<'_> {
     /// Runs `program`, which is ssh or scp, with the options of this login followed by `arguments`.
-    pub async fn run(&self, mut client: Client, program: &'static str, arguments: &[String]) -> CliResult {
+    pub async fn run(&self, client: Client, program: &'static str, arguments: &[String]) -> CliResult {
+        self.run_into(client, program, arguments, Stdio::inherit()).await
+    }
+
+    /// Like [`Self::run`], with this standard output.
+    pub async fn run_into(
+        &self,
+        mut client: Client,
+        program: &'static str,
+        arguments: &[String],
+        output: Stdio,
+    ) -> CliResult {
         let failed = |source| CliError::Ssh { program, source };
         let proxy_command = self.proxy_command().map_err(failed)?;
 
@@ -50,7 +61,9 @@ impl Session<'_> {
         };
 
         let mut command = self.command(program, &proxy_command, key_file.as_ref());
-        let mut running = command.args(arguments).kill_on_drop(true).spawn().map_err(failed)?;
+        let mut running = command.args(arguments).stdout(output).kill_on_drop(true).spawn().map_err(failed)?;
+        // The reader of a pipe sees its end only once this process has closed it too.
+        drop(command);
 
         let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
         let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;

@@ -20,12 +20,20 @@ use crate::output::volumes::active_job;
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 const END_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns a job of `operation` for each plan that the cluster has for `request`, with its parameters.
+/// A job that is yet to be started, with its parameters.
+pub struct PlannedJob {
+    pub request: Request,
+    pub trial: proto::TrialSpec,
+    /// A host that has room for the copy, if that of the instance has none.
+    pub spare_host: Option<String>,
+}
+
+/// Returns a job of `operation` for each plan that the cluster has for `request`.
 pub async fn plan(
     request: proto::PlanTrialsRequest,
     operation: VolumeOperation,
     options: &WriteOptions,
-) -> Result<Vec<(Request, proto::TrialSpec)>, CliError> {
+) -> Result<Vec<PlannedJob>, CliError> {
     let reply = connect(options.path()).await.map_err(CliError::Connect)?.plan_trials(request).await;
     let reply = reply.map_err(|status| {
         if is_outdated_agent(&status) {
@@ -35,16 +43,17 @@ pub async fn plan(
         }
     })?;
     let mut jobs = Vec::new();
-    for proto::TrialPlan { instance, host, spec } in reply.into_inner().plans {
+    for proto::TrialPlan { instance, host, spec, spare_host } in reply.into_inner().plans {
         let host = if host.is_empty() { substitute(&stale_status(options).await?) } else { host };
         let request = Request { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(operation, &instance) };
-        jobs.push((request, spec.unwrap_or_default()));
+        let spare_host = Some(spare_host).filter(|host| !host.is_empty());
+        jobs.push(PlannedJob { request, trial: spec.unwrap_or_default(), spare_host });
     }
     Ok(jobs)
 }
 
 /// Returns the job that boots an instance's current system with its present data.
-pub async fn plan_one(instance: &str, options: &WriteOptions) -> Result<(Request, proto::TrialSpec), CliError> {
+pub async fn plan_one(instance: &str, options: &WriteOptions) -> Result<PlannedJob, CliError> {
     let request = proto::PlanTrialsRequest { instance: instance.to_owned(), manifest: Vec::new() };
     let job = plan(request, VolumeOperation::Try, options).await?.pop();
     job.ok_or_else(|| CliError::UnknownVm { name: instance.to_owned() })

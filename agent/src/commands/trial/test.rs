@@ -1,10 +1,11 @@
 //! `blixard plan --rehearse` and `blixard volume verify --boot`: tests that boot copies, one at a time on each host.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::io::{self, Write as _};
 use std::pin::pin;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
@@ -13,11 +14,13 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use super::job::{self, TrialJob};
-use crate::commands::volume::meter::{Meter, interrupted};
+use super::narrator::Narrator;
+use crate::commands::volume::meter::interrupted;
 use crate::commands::volume::request::Request;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 use crate::output::json::some;
+use crate::output::volumes::progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Unlike 1, neither status can mean that the command itself has failed.
@@ -96,12 +99,12 @@ impl Results {
 pub async fn rehearse(manifest: Vec<u8>, options: &WriteOptions) -> Result<Results, CliError> {
     let request = proto::PlanTrialsRequest { instance: String::new(), manifest };
     let jobs = job::plan(request, VolumeOperation::Rehearse, options).await?;
-    let names: Vec<_> = jobs.iter().map(|(request, _)| request.spec.instance.as_str()).collect();
+    let names: Vec<_> = jobs.iter().map(|job| job.request.spec.instance.as_str()).collect();
     options.output.print_progress(&match names[..] {
         [] => "\nNothing to rehearse: no existing VM gets another system or readiness check.\n".to_owned(),
         _ => format!("\nRehearsing {}\n", names.join(", ")),
     })?;
-    run(jobs.into_iter().map(|(request, trial)| (request, Ok(trial))).collect(), options).await
+    run(jobs.into_iter().map(|job| (job.request, Ok(job.trial))).collect(), options).await
 }
 
 /// Boots the backups that these jobs would verify.
@@ -109,7 +112,7 @@ pub async fn boot_backups(requests: Vec<Request>, options: &WriteOptions) -> Cli
     let mut jobs = Vec::new();
     for mut request in requests {
         request.spec.operation = VolumeOperation::BootBackup.to_string();
-        let trial = job::plan_one(&request.spec.instance, options).await.map(|(_, trial)| trial);
+        let trial = job::plan_one(&request.spec.instance, options).await.map(|job| job.trial);
         jobs.push((request, trial));
     }
     let results = run(jobs, options).await?;
@@ -127,7 +130,6 @@ async fn run(
     for job in jobs {
         by_host.entry(job.0.host.clone()).or_default().push(job);
     }
-    let meter = RefCell::new(Meter::default());
     let is_interrupted = Cell::new(false);
     let run_in_turn = async |jobs: Vec<(Request, Result<_, CliError>)>| {
         let mut results = Vec::new();
@@ -137,14 +139,10 @@ async fn run(
                 Err(error) if error.is_denied() => return Err(error),
                 Err(error) => TrialJob::refused(options.path(), request, &error),
             };
-            while !copy.job.is_finished() && !is_interrupted.get() {
-                meter.borrow_mut().show(&copy.progress());
-                tokio::time::sleep(POLL_INTERVAL).await;
-                copy.renew().await;
-            }
+            follow(&mut copy, &is_interrupted).await;
             copy.end().await;
+
             let finished = Finished { job: copy.job, status: copy.status };
-            meter.borrow_mut().erase();
             options.output.print_progress(&finished.text())?;
             results.push(finished);
         }
@@ -157,6 +155,23 @@ async fn run(
             is_interrupted.set(true);
             all.await.and(Err(CliError::Aborted("the tests were interrupted".to_owned())))
         }
+    }
+}
+
+/// Keeps a job alive and reports its progress on standard error, until it has finished or the command is interrupted.
+async fn follow(copy: &mut TrialJob<'_>, is_interrupted: &Cell<bool>) {
+    let mut narrator = Narrator::new(Instant::now());
+    while !copy.job.is_finished() && !is_interrupted.get() {
+        let job = &copy.job;
+        let activity = job.progress.as_ref().map_or_else(|| job.state.clone(), progress);
+        if let Some(line) = narrator.line(&copy.status, &activity, Instant::now()) {
+            let line = format!("{} on {}: {line}", job.instance().unwrap_or_default(), job.host);
+            // The terminal may have been closed.
+            _ = writeln!(io::stderr(), "{}", escape(&line));
+        }
+
+        tokio::time::sleep(POLL_INTERVAL).await;
+        copy.renew().await;
     }
 }
 

@@ -57,10 +57,10 @@ fn overview(instance: &proto::Instance, style: Style) -> String {
     text
 }
 
-/// Describes how an instance fails over and migrates, and the outcome of its last migration.
+/// Describes how an instance fails over, migrates and is rehearsed, and the outcome of its last migration.
 fn mobility(explained: &proto::Explained, instance: &proto::Instance) -> String {
     let mut text = String::new();
-    for line in [&explained.failover, &explained.migration] {
+    for line in [&explained.failover, &explained.migration, &explained.rehearsal] {
         if !line.is_empty() {
             let _ = writeln!(text, "  {}", escape(line));
         }

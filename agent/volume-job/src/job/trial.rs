@@ -4,6 +4,7 @@
 
 mod boot;
 mod boot_test;
+mod rehearsal;
 mod verdict;
 
 use std::time::Duration;
@@ -13,7 +14,7 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::runner::Runner;
 use blixard_host::trial::view::View;
-use blixard_host::trial::{self, Failure, System, TrialDir, TrialName, isolation};
+use blixard_host::trial::{self, Failure, Symptom, System, TrialDir, TrialName, isolation};
 use blixard_host::volumes::VolumesError;
 use blixard_model::unit::VmUnit;
 use blixard_proto::api as proto;
@@ -43,6 +44,7 @@ impl Job {
     pub(super) fn run_trial(&self, operation: VolumeOperation) -> Result<Outcome, JobError> {
         let spec = self.recorder.record().trial.clone().ok_or(JobError::Unsupported)?;
         let mut boot_spec = self.boot_spec(&spec, spec.system.as_ref())?;
+        ensure_isolated(&boot_spec)?;
         if operation.is_interactive() {
             boot_spec.system.settle = Duration::ZERO;
         } else if boot_spec.system.unit.ready.is_none() {
@@ -92,7 +94,7 @@ impl Job {
         TrialDir::new(&self.run_dir, &self.volumes, name)
     }
 
-    /// Decodes one of the systems in `spec`, and checks that it can be isolated.
+    /// Decodes one of the systems in `spec`.
     fn boot_spec(&self, spec: &proto::TrialSpec, system: Option<&proto::TrialSystem>) -> Result<BootSpec, JobError> {
         let decode = |system: &proto::TrialSystem| {
             let unit: VmUnit = serde_json::from_slice(&system.unit).ok()?;
@@ -101,9 +103,7 @@ impl Job {
             let settle = Duration::from_secs(system.settle_seconds);
             Some(BootSpec { system: System { unit, known_addresses, settle }, memory_mib: system.memory_mib })
         };
-        let boot_spec = system.and_then(decode).ok_or(JobError::Unsupported)?;
-        isolation::check(&boot_spec.runner()).map_err(CopyError::from)?;
-        Ok(boot_spec)
+        system.and_then(decode).ok_or(JobError::Unsupported)
     }
 
     /// Runs a copy until its command or anything else ends it.
@@ -127,17 +127,6 @@ impl Job {
         ended.inspect_err(|error| self.verify_if_damaged(backup, error))
     }
 
-    fn rehearse(&self, spec: &proto::TrialSpec, next: &BootSpec) -> Result<Outcome, JobError> {
-        let view = self.view_of_present(spec)?;
-        let boot = self.verify_volumes(&view, &next.runner()).and_then(|()| self.test(next, &view));
-
-        let verdict = verdict::of_rehearsal(boot, || {
-            let current = self.boot_spec(spec, spec.control.as_ref())?;
-            self.test(&current, &view)
-        })?;
-        self.conclude_test(verdict, "the new system is ready with the present data".to_owned())
-    }
-
     /// Checks that `runner` finds the present data. Otherwise the copy would get an empty volume, and become ready.
     fn verify_volumes(&self, view: &View, runner: &Runner) -> Result<(), JobError> {
         match self.volumes.verify(&self.instance, runner) {
@@ -152,21 +141,32 @@ impl Job {
 
     /// Records a verdict in the copy's status, and returns the job's result. `message` is that of a passed test.
     fn conclude_test(&self, verdict: Verdict, message: String) -> Result<Outcome, JobError> {
-        match verdict {
+        let (error, log) = match verdict {
             Verdict::Passed => {
-                Ok(Outcome { message, warnings: self.recorder.record().job.warnings.clone(), ..Outcome::default() })
+                let warnings = self.recorder.record().job.warnings.clone();
+                return Ok(Outcome { message, warnings, ..Outcome::default() });
             }
-            Verdict::Failed(Failure { reason, log, .. }) => {
-                self.update_status(|status| {
-                    status.has_failed_test = true;
-                    status.log = log;
-                })?;
-                Err(CopyError::Failed(reason).into())
+            Verdict::Failed(failure) => (self.error_of(&failure), failure.log),
+            Verdict::ControlFailed(Failure { reason, log, .. }) => (CopyError::ControlFailed(reason), log),
+        };
+
+        self.update_status(|status| {
+            status.has_failed_test = !matches!(error, CopyError::ControlFailed(_));
+            status.log = log;
+        })?;
+        Err(error.into())
+    }
+
+    /// Returns the error of a failed test, with the next step that suits its symptom.
+    fn error_of(&self, failure: &Failure) -> CopyError {
+        let reason = failure.reason.clone();
+        match failure.symptom {
+            Symptom::DataLeftBehind => CopyError::DataLeftBehind(reason),
+            Symptom::Exit { .. } | Symptom::Stuck | Symptom::Check(_) => {
+                let unit = self.trial_dir().unit();
+                CopyError::FailedInIsolation { reason, unit, host: self.config.name().to_string() }
             }
-            Verdict::ControlFailed(Failure { reason, log, .. }) => {
-                self.update_status(|status| status.log = log)?;
-                Err(CopyError::ControlFailed(reason).into())
-            }
+            Symptom::NoStart | Symptom::OutOfMemory => CopyError::Failed(reason),
         }
     }
 
@@ -207,6 +207,13 @@ impl Job {
             self.warn(format!("{image:?} is not in {}, so it has no data in the copy", backup.name));
         }
         Ok(view)
+    }
+}
+
+fn ensure_isolated(boot_spec: &BootSpec) -> Result<(), JobError> {
+    match isolation::obstacles(&boot_spec.runner()).into_iter().next() {
+        Some(obstacle) => Err(CopyError::from(obstacle).into()),
+        None => Ok(()),
     }
 }
 

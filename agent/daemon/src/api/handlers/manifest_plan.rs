@@ -4,6 +4,7 @@
 use blixard_cluster::server::RaftStatus;
 use blixard_core::predict::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
 use blixard_core::state::State;
+use blixard_host::runner::data_directories::{self, UnusedDirectory};
 use blixard_host::runner::{Runner, live_update};
 use blixard_host::volumes::changes;
 use blixard_model::manifest::Manifest;
@@ -14,7 +15,7 @@ use tonic::Status;
 
 use super::manifests::parse_manifest;
 use super::what_if::{forecast_of, read_images};
-use crate::api::view::{manifest_plan, unknowns, upgrade};
+use crate::api::view::{manifest_plan, trials, unknowns, upgrade};
 use crate::api::{Service, in_background, refusal_status};
 
 impl Service {
@@ -41,6 +42,14 @@ pub(crate) fn manifest_changes(
     let (planned, mut unknown) =
         manifest_plan::complete(forecast_of(state, raft_status).with_images(images), manifest, declared);
     unknown.extend(unknowns::of_images(&uncompared));
+
+    let (unused_directories, unread) = compare_data_directories(state, manifest);
+    if let Some(first) = unread.first() {
+        let more = if unread.len() > 1 { format!(" and {} more", unread.len() - 1) } else { String::new() };
+        let cause = "a runner is not on this host, or lists none";
+        unknown.push(format!("whether {first}{more} would keep using the same data directories: {cause}"));
+    }
+
     let settings = state.settings_diff(manifest).iter().map(ToString::to_string).collect();
     let is_unchanged = |id: &InstanceId| planned.binary_search_by(|change| change.instance.cmp(id)).is_err();
     let unchanged = u32::try_from(manifest.instances().filter(is_unchanged).count()).unwrap_or(u32::MAX);
@@ -49,7 +58,28 @@ pub(crate) fn manifest_changes(
         unchanged,
         settings,
         unknown,
+        unused_directories,
     })
+}
+
+/// Returns the data directories that `manifest` leaves unused, and the instances for which that is unknown.
+fn compare_data_directories(state: &State, manifest: &Manifest) -> (Vec<proto::UnusedDirectory>, Vec<InstanceId>) {
+    let mut unused = Vec::new();
+    let mut unread = Vec::new();
+    for id in manifest.instances() {
+        let next = &manifest.vms[&id.vm].runners[usize::from(id.replica)];
+        let Some(current) = trials::current_runner(state, &id).filter(|current| current != next) else { continue };
+        let current = Runner::of(&current);
+        let next = Runner::of(next);
+
+        for UnusedDirectory { unit, path, successors, .. } in data_directories::unused(&current, &next) {
+            unused.push(proto::UnusedDirectory { instance: id.to_string(), path, unit, successors });
+        }
+        if data_directories::is_unknown(&current, &next) {
+            unread.push(id);
+        }
+    }
+    (unused, unread)
 }
 
 fn resolve(state: &State, PlannedChange { instance, action, why, live, volumes }: PlannedChange) -> proto::Planned {

@@ -74,13 +74,22 @@ impl Redaction<'_> {
     }
 
     pub fn explanations(&self, all: &mut [proto::Explained]) {
-        for proto::Explained { instance, verdicts, failover, move_targets, migration, rules, ineligible, floating } in
-            all
-        {
+        for explained in all {
+            let proto::Explained {
+                instance,
+                verdicts,
+                failover,
+                move_targets,
+                migration,
+                rules,
+                ineligible,
+                floating,
+                rehearsal,
+            } = explained;
             if let Some(instance) = instance {
                 self.instance(instance);
             }
-            self.texts([failover, migration, rules].into_iter().chain(floating));
+            self.texts([failover, migration, rules, rehearsal].into_iter().chain(floating));
             self.texts(verdicts.iter_mut().chain(move_targets).map(|verdict| &mut verdict.obstacle));
             for host in ineligible {
                 self.texts([&mut host.reason]);

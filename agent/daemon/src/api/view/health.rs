@@ -1,12 +1,16 @@
 //! The problems that an instance's state alone does not show: a crash loop, and a liveness check that is paused.
 
-use blixard_core::state::Instance;
+use blixard_core::state::{Instance, Placement};
 use blixard_model::health::Health;
 use blixard_model::types::Exit;
 use blixard_model::unit::CrashLoop;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
+
+pub const fn is_in_crash_loop(placement: &Placement) -> bool {
+    placement.consecutive_exits >= CrashLoop::REPORTED_EXITS
+}
 
 /// Returns the problem of an instance. `of_state` is the problem that follows from its state.
 ///
@@ -18,12 +22,12 @@ pub fn problem(shown: &proto::Instance, instance: &Instance, of_state: Option<Pr
     let cause = instance.last_exit().map(|exit| format!(" (last exit: {exit})")).unwrap_or_default();
     let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
     match shown.state() {
-        Some(InstanceState::Running) if exits >= CrashLoop::REPORTED_EXITS => problem(
+        Some(InstanceState::Running) if is_in_crash_loop(placement) => problem(
             ProblemCode::InstanceCrashLoop,
             format!("{name} is in a crash loop: it is running now, but has exited {exits} times in a row{cause}"),
             format!("see `blixard logs {name}`; the problem clears after ten minutes without an exit"),
         ),
-        Some(InstanceState::Starting | InstanceState::Unready) if exits >= CrashLoop::REPORTED_EXITS => {
+        Some(InstanceState::Starting | InstanceState::Unready) if is_in_crash_loop(placement) => {
             of_state.and_then(|known| problem(ProblemCode::InstanceCrashLoop, known.message, known.hint))
         }
         // systemd reports a runner that exits at once only as a failed start.

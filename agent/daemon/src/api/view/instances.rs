@@ -131,6 +131,7 @@ fn explain_instance(
         move_targets,
         floating: super::floating::explained(state, &id.vm),
         migration: migrations::explained(state, id),
+        rehearsal: String::new(),
         rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
         ineligible: unfit.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
     }
@@ -208,6 +209,7 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         exited_before_loss: shown == InstanceState::Unknown && placement.is_some_and(has_exited),
         since: since.0,
         restarts: inner.restarts_on_host(),
+        is_in_crash_loop: placement.is_some_and(super::health::is_in_crash_loop),
         earlier_restarts: inner.restarts_on_host() - placement.map_or(0, |placement| placement.restarts),
         reason,
         // A migration takes a new generation before the placement has it, so show that of the placement.

@@ -1,14 +1,16 @@
 //! Views of rollouts, and the problems of those that need an operator.
 
 use blixard_core::schedule::{Capacity, Clock, RolloutWait, UnfitReason, rollout_wait};
-use blixard_core::state::{ReplicaPhase, Rollout, RolloutPhase, State};
+use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_model::command::RunnerPresence;
+use blixard_model::health::Health;
 use blixard_model::types::{InstanceId, StorePath, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::RolloutPhase as ShownPhase;
 
 use super::count;
+use super::health::is_in_crash_loop;
 use super::maintenance::shortfall_text;
 
 /// Returns the unfinished rollouts, and a problem for each that has failed or cannot continue.
@@ -30,9 +32,8 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
 
         let replicas = state.replicas(vm);
         let needed = state.instances_of(vm).take(replicas).filter(|(id, _)| !state.is_spare(id));
-        let ready = state.instances_of(vm).filter(|(id, instance)| {
-            usize::from(id.replica) < replicas && matches!(instance.replica_phase(), ReplicaPhase::Ready { .. })
-        });
+        let ready =
+            state.instances_of(vm).filter(|(id, instance)| usize::from(id.replica) < replicas && is_ready(instance));
         shown.push(proto::Rollout {
             vm: vm.to_string(),
             state: shown_phase(rollout.phase).to_string(),
@@ -44,6 +45,15 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         });
     }
     (shown, problems)
+}
+
+/// Returns whether a replica has become ready with the rollout's target, and has not failed since.
+fn is_ready(instance: &Instance) -> bool {
+    let has_failed = instance.placement.as_deref().is_some_and(|placement| {
+        is_in_crash_loop(placement)
+            || matches!(placement.health(), Health::Starting | Health::Unready | Health::Exited(_))
+    });
+    matches!(instance.replica_phase(), ReplicaPhase::Ready { .. }) && !has_failed
 }
 
 fn shown_phase(phase: RolloutPhase) -> ShownPhase {

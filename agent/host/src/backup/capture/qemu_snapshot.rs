@@ -29,7 +29,7 @@ const FILTER_PREFIX: &str = "blixard-filter-";
 /// Prefix of the block nodes that read a snapshot through its filter, which knows whether it is broken.
 const ACCESS_PREFIX: &str = "blixard-access-";
 /// The first version whose backup job has `on-cbw-error`.
-const BREAKS_SNAPSHOTS_SINCE: (u64, u64) = (10, 1);
+pub(crate) const BREAKS_SNAPSHOTS_SINCE: (u64, u64) = (10, 1);
 /// The NBD socket, relative to the VM's working directory, which is also QEMU's.
 const NBD_SOCKET: &str = "backup.sock";
 /// The id of the first fd set passed to QEMU.

@@ -96,10 +96,11 @@ impl QemuScript {
         self.script.text[..self.program_end].rsplit(char::is_whitespace).next().unwrap_or_default()
     }
 
-    /// Returns QEMU's major version, if the name of its store path ends with a version.
-    fn major_version(&self) -> Option<u64> {
+    /// Returns QEMU's major and minor version, if the name of its store path ends with a version.
+    pub fn version(&self) -> Option<(u64, u64)> {
         let (package, _) = self.script.text[self.script.command_at..self.program_end].rsplit_once("/bin/")?;
-        package.rsplit_once('-')?.1.split_once('.')?.0.parse().ok()
+        let mut numbers = package.rsplit_once('-')?.1.split('.');
+        Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().unwrap_or(0)))
     }
 
     fn mobility(&self, shares_store: bool) -> Mobility {
@@ -112,7 +113,7 @@ impl QemuScript {
             (count("vfio-") + count("usb-host") > 0, Blocker::Passthrough),
             (arguments.iter().any(|argument| argument.contains(&scratch)), Blocker::ScratchVolume),
             (count("-incoming") > 0 || count("-qmp") == 0, Blocker::Script),
-            (self.major_version().is_some_and(|major| major < MIN_QEMU_VERSION), Blocker::OldQemu),
+            (self.version().is_some_and(|(major, _)| major < MIN_QEMU_VERSION), Blocker::OldQemu),
         ];
         // QEMU uses the last one.
         let cpu = arguments.windows(2).rfind(|pair| pair[0] == "-cpu").and_then(|pair| pair[1].split(',').next());

@@ -8,20 +8,39 @@ fn isolated(arguments: &str, substitutes: &Substitutes) -> String {
 }
 
 #[test]
-fn a_volume_is_read_from_the_disk_server_under_any_name_and_written_to_an_overlay() {
+fn a_volume_is_read_from_the_disk_server_under_any_name_and_gets_an_overlay_if_that_is_read_only() {
     let directory = tempfile::tempdir().unwrap();
     let stand_ins = ["other", "old"].map(|name| {
         std::fs::write(directory.path().join(name), "").unwrap();
         FileIdentity::of(&directory.path().join(name)).unwrap()
     });
     std::fs::rename(directory.path().join("old"), directory.path().join("a,b")).unwrap();
-    let substitutes = Substitutes { stand_ins: stand_ins.into(), shares: Vec::new() };
+    let substitutes = Substitutes { stand_ins: stand_ins.into(), shares: Vec::new(), is_read_only: true };
     let file = format!("file={}/a,,b", directory.path().display());
     assert_eq!(
         isolated(&format!("-nographic -drive id=a,{file},snapshot=off --drive {file},read-only=on"), &substitutes),
         "-nographic -drive id=a,file=nbd+unix:///1?socket=../disks.sock,snapshot=on \
          --drive read-only=on,file=nbd+unix:///1?socket=../disks.sock"
     );
+    let writable = Substitutes { is_read_only: false, ..substitutes };
+    assert_eq!(isolated(&format!("-drive {file}"), &writable), "-drive file=nbd+unix:///1?socket=../disks.sock");
+}
+
+#[test]
+fn a_share_of_the_store_becomes_read_only() {
+    let share = |path| isolated(&format!("-fsdev local,path={path},readonly=false"), &Substitutes::default());
+    assert_eq!(share("/nix/store"), "-fsdev local,path=/nix/store,readonly=on");
+    for path in ["/nix/store/../var", "/nix/stored"] {
+        assert!(share(path).starts_with("it can write to the share"), "{path}");
+    }
+}
+
+#[test]
+fn the_files_that_a_host_must_provide_are_known() {
+    let arguments = "-fw_cfg name=a,file=/run/secrets/a -fw_cfg name=b,file=login.pub -fsdev local,path=/nix/store \
+                     -fsdev local,path=/srv/www -drive file=/srv/a.iso -name /srv/other";
+    let arguments: Vec<_> = arguments.split(' ').map(str::to_owned).collect();
+    assert_eq!(host_files(&arguments), ["/run/secrets/a", "/srv/www", "/srv/a.iso"].map(PathBuf::from));
 }
 
 #[test]
@@ -35,7 +54,7 @@ fn what_stays_within_the_sandbox_is_unchanged() {
 
 #[test]
 fn sockets_of_the_host_are_disconnected_and_shares_get_their_own() {
-    let substitutes = Substitutes { stand_ins: Vec::new(), shares: vec![("/run/db.store".into(), ".share-0".into())] };
+    let substitutes = Substitutes { shares: vec![("/run/db.store".into(), ".share-0".into())], ..<_>::default() };
     let arguments = "-chardev socket,id=fs,path=/run/db.store -device vhost-vsock-pci,guest-cid=7 \
                      -chardev socket,id=a,path=/run/a,server=off -chardev file,path=../../db-0/log,id=b,mux=on";
     assert_eq!(
@@ -74,18 +93,23 @@ fn a_runner_is_refused_before_it_runs() {
     let refusal = |arguments: &str, files: &[(&str, &str)]| {
         let runner = TestRunner::with(files);
         runner.write(RUN_PROGRAM, &format!("#!/bin/sh\nexec qemu-system-x86_64 -m 1G {arguments}\n"));
-        check(&runner).err().map(|obstacle| obstacle.to_string()).unwrap_or_default()
+        obstacles(&runner).iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     };
     let share = [("share/microvm/virtiofs/a/source", "/nix/store"), ("share/microvm/virtiofs/a/socket", "/run/a")];
     assert_eq!(refusal("-drive \"file=$PWD/a\" ${more:-}", &[share[0], share[1], ("bin/blixard-store-share", "")]), "");
-    assert!(refusal("", &share).contains("its share /nix/store"));
+    assert_eq!(refusal("", &share), "", "the host serves the store of a pinned VM");
+    let pinned = [("share/microvm/virtiofs/a/source", "/srv/a"), share[1]];
+    assert_eq!(
+        refusal("-fsdev local,path=/srv/b", &pinned),
+        "it can write to the share /srv/b; its share /srv/a is served only to the original"
+    );
     assert!(refusal("-drive 'file=/srv/a b'", &[]).contains("its disk '/srv/a b'"));
     assert!(refusal("-object memory-backend-memfd,hugetlb=on", &[]).contains("huge pages"));
     assert!(refusal("", &[("share/microvm/pci-devices", "0000:01:00.0")]).contains("0000:01:00.0"));
     let macvtap = ("share/microvm/macvtap-interfaces", "vm-a 02:00:00:00:00:01 eth0 bridge");
     assert!(refusal("", &[macvtap]).contains("macvtap vm-a"));
     assert!(refusal("", &[("bin/blixard-shared-storage", "")]).contains("shared storage"));
-    assert_eq!(check(&TestRunner::with(&[(RUN_PROGRAM, "#!/bin/sh\nexec firecracker\n")])), Err(Obstacle::Runner));
+    assert_eq!(obstacles(&TestRunner::with(&[(RUN_PROGRAM, "#!/bin/sh\nexec firecracker\n")])), [Obstacle::Runner]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Runs one boot of a test copy, and ends it as soon as its host or its original needs anything that it uses.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use blixard_host::backup::error::OperationError;
@@ -7,9 +8,10 @@ use blixard_host::files::space::{Space, ensure_free};
 use blixard_host::guest::saved_files;
 use blixard_host::inventory;
 use blixard_host::trial::view::View;
-use blixard_host::trial::{Failure, Report, Trial, TrialDir};
+use blixard_host::trial::{Failure, Report, Symptom, Test, Trial, TrialDir};
 use blixard_host::volumes::progress::Step;
 use blixard_model::command::SavedFiles;
+use blixard_model::types::ExitCause;
 use blixard_proto::api::TrialStatus;
 use blixard_proto::state::Readiness;
 use blixard_sys::duration::age;
@@ -36,6 +38,22 @@ impl DiskReserve {
     }
 }
 
+/// One boot among those of a job.
+#[derive(Default)]
+pub struct Stage {
+    /// What the user is told.
+    pub step: &'static str,
+    pub test: Option<Test>,
+    /// The files that an earlier boot has saved.
+    pub saved_files: Option<SavedFiles>,
+}
+
+impl Stage {
+    pub fn excusing(step: &'static str, excused_units: BTreeSet<String>) -> Self {
+        Self { step, test: Some(Test { excused_units, ..Test::default() }), saved_files: None }
+    }
+}
+
 impl Job {
     pub(super) fn disk_reserve(&self) -> Result<DiskReserve, JobError> {
         let root = self.volumes.root();
@@ -57,12 +75,35 @@ impl Job {
     }
 
     /// Boots a copy, and returns whether it has become ready and stayed so. The copy is then deleted.
-    pub(super) fn test(&self, boot_spec: &BootSpec, view: &View) -> Boot {
+    pub(super) fn test(&self, boot_spec: &BootSpec, view: &View, stage: Stage) -> Boot {
         let directory = self.trial_dir();
-        let trial = self.start_copy(&directory, boot_spec, view)?;
+        let trial = self.start_copy(&directory, boot_spec, view, stage)?;
+        self.await_verdict(&trial, view)
+    }
+
+    pub(super) fn await_verdict(&self, trial: &Trial<'_>, view: &View) -> Boot {
         loop {
-            if let Some(boot) = self.next_report(&trial, view)?.and_then(boot_result) {
+            if let Some(boot) = self.next_report(trial, view)?.and_then(boot_result) {
                 return boot;
+            }
+        }
+    }
+
+    /// Shuts the guest of a copy down, unless it has exited. Returns why that has not worked.
+    pub(super) fn shut_down(&self, trial: &Trial<'_>, view: &View, step: &str) -> Result<Option<ExitCause>, JobError> {
+        if !self.recorder.record().trial_status.as_ref().is_some_and(|status| status.is_running) {
+            return Ok(None);
+        }
+        self.update_status(|status| {
+            *status = TrialStatus { step: step.to_owned(), is_running: true, ..<_>::default() }
+        })?;
+
+        trial.request_shutdown();
+        loop {
+            match self.next_report(trial, view)? {
+                Some(Report::Exited(Failure { symptom, .. })) => return Ok(unclean_exit(symptom)),
+                Some(Report::NotShutDown(cause)) => return Ok(Some(cause)),
+                _ => {}
             }
         }
     }
@@ -70,7 +111,7 @@ impl Job {
     /// Boots a copy, and returns why it has ended.
     pub(super) fn keep_running(&self, boot_spec: &BootSpec, view: &View, timeout: Duration) -> JobError {
         let directory = self.trial_dir();
-        let trial = match self.start_copy(&directory, boot_spec, view) {
+        let trial = match self.start_copy(&directory, boot_spec, view, Stage::default()) {
             Ok(trial) => trial,
             Err(error) => return error,
         };
@@ -85,23 +126,24 @@ impl Job {
         CopyError::TimedOut(age(timeout.as_secs() * 1000)).into()
     }
 
-    fn start_copy<'a>(
+    pub(super) fn start_copy<'a>(
         &self,
         directory: &'a TrialDir,
         boot_spec: &BootSpec,
         view: &View,
+        Stage { step, test, saved_files }: Stage,
     ) -> Result<Trial<'a>, JobError> {
         self.progress.check().map_err(OperationError::from)?;
         self.progress.begin(Step::Starting, 0);
-        self.update_status(|status| {
-            *status = TrialStatus { readiness: Readiness::Starting.to_string(), ..<_>::default() }
-        })?;
-        let saved_files = self.saved_files();
+        let readiness = Readiness::Starting.to_string();
+        self.update_status(|status| *status = TrialStatus { readiness, step: step.to_owned(), ..<_>::default() })?;
+
+        let saved_files = saved_files.or_else(|| self.saved_files());
         if saved_files.is_none() && boot_spec.runner().saves_files() {
             self.warn("the copy has no saved files, because this host has none of the original".to_owned());
         }
         let account = self.config.vm_account();
-        Ok(Trial::start(directory, &boot_spec.system, view, &account, saved_files).map_err(CopyError::from)?)
+        Ok(Trial::start(directory, &boot_spec.system, view, &account, saved_files, test).map_err(CopyError::from)?)
     }
 
     /// Returns the original's latest saved files, or else those that it has started with.
@@ -123,11 +165,21 @@ impl Job {
         if let Report::Aborted(reason) = report {
             return Err(JobError::Aborted(reason));
         }
-        if matches!(report, Report::Ready | Report::Unchecked | Report::Unready(_)) {
+        if matches!(report, Report::Ready | Report::ReadyDespite(_) | Report::Unchecked | Report::Unready(_)) {
             self.progress.begin(Step::Running, 0);
         }
         self.update_status(|status| show(report.clone(), status))?;
         Ok(Some(report))
+    }
+}
+
+/// Returns why an exit after a shutdown request was no shutdown. A guest reboots at the request of most runners.
+const fn unclean_exit(symptom: Symptom) -> Option<ExitCause> {
+    match symptom {
+        Symptom::Exit { cause: Some(ExitCause::KernelPanic), .. } => Some(ExitCause::KernelPanic),
+        Symptom::Exit { status: 0, .. } => None,
+        Symptom::OutOfMemory => Some(ExitCause::OutOfMemory),
+        _ => Some(ExitCause::Reset),
     }
 }
 
@@ -139,7 +191,7 @@ fn show(report: Report, status: &mut TrialStatus) {
         }
         Report::Listening => status.has_ssh = true,
         Report::Waiting(reason) => status.reason = reason,
-        Report::Ready => status.readiness = Readiness::Ready.to_string(),
+        Report::Ready | Report::ReadyDespite(_) => status.readiness = Readiness::Ready.to_string(),
         Report::Unchecked => status.readiness = Readiness::Unchecked.to_string(),
         Report::Unready(Failure { reason, log, .. }) => {
             status.readiness = Readiness::Unready.to_string();
@@ -150,7 +202,7 @@ fn show(report: Report, status: &mut TrialStatus) {
             status.is_running = false;
             status.log = log;
         }
-        Report::Aborted(_) => status.is_running = false,
+        Report::NotShutDown(_) | Report::Aborted(_) => status.is_running = false,
     }
 }
 
@@ -177,8 +229,15 @@ mod tests {
     }
 
     #[test]
+    fn a_panic_during_a_shutdown_is_not_clean() {
+        let exit = |status, cause| unclean_exit(Symptom::Exit { status, cause });
+        assert_eq!([exit(0, None), exit(0, Some(ExitCause::Reboot))], [None, None]);
+        assert!(exit(0, Some(ExitCause::KernelPanic)).is_some() && exit(256, None).is_some());
+    }
+
+    #[test]
     fn an_unready_copy_is_shown_as_running_until_it_exits() {
-        let failure = |text: &str| Failure { reason: text.to_owned(), units: Vec::new(), log: vec![text.to_owned()] };
+        let failure = |text: &str| Failure { reason: text.to_owned(), log: vec![text.to_owned()], ..<_>::default() };
         let mut status = TrialStatus::default();
 
         show(Report::Started { has_network: true }, &mut status);

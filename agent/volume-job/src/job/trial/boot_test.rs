@@ -1,13 +1,16 @@
 //! Tests a backup by booting it with the system that a restore would start, and remembers the result with the volumes.
 
 use blixard_host::backup::catalog::Backup;
+use blixard_host::runner::Runner;
 use blixard_host::trial::Failure;
+use blixard_host::trial::view::View;
 use blixard_host::volumes::backup_history::{BootTest, TargetKind};
 use blixard_model::types::Timestamp;
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
 use blixard_sys::wall_clock;
 
+use super::boot::Stage;
 use super::verdict::{self, Verdict};
 use super::{BootSpec, ensure_not_renamed};
 use crate::error::{CopyError, JobError};
@@ -20,19 +23,18 @@ impl Job {
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
 
-        let boot = self.view_of_backup(&target, &catalog, backup, current).and_then(|view| {
-            ensure_not_renamed(&view, &current.runner(), target.operation.excluded)?;
-            let (used, _) = view.by_use(&current.runner());
-            if used.is_empty() { Err(CopyError::UnusedBackup.into()) } else { self.test(current, &view) }
-        });
-        if let Err(error) = &boot {
-            self.verify_if_damaged(backup, error);
-        }
-
-        let verdict = verdict::of_boot_test(boot, || {
+        let boot_backup = |excused_units| {
+            let boot = self.view_of_backup(&target, &catalog, backup, current).and_then(|view| {
+                ensure_uses_backup(&view, &current.runner(), target.operation.excluded)?;
+                self.test(current, &view, Stage::excusing("booting the backup", excused_units))
+            });
+            boot.inspect_err(|error| self.verify_if_damaged(backup, error))
+        };
+        let verdict = verdict::of_boot_test(boot_backup, |excused_units| {
             let present = self.view_of_present(spec)?;
-            self.test(current, &present)
+            self.test(current, &present, Stage::excusing("booting the present data as a control", excused_units))
         })?;
+
         match &verdict {
             Verdict::Passed => self.record_boot_test(&target, backup, None)?,
             Verdict::Failed(failure) => self.record_boot_test(&target, backup, Some(failure))?,
@@ -103,4 +105,10 @@ impl Job {
             )
         })
     }
+}
+
+fn ensure_uses_backup(view: &View, runner: &Runner, excluded: &[String]) -> Result<(), JobError> {
+    ensure_not_renamed(view, runner, excluded)?;
+    let (used, _) = view.by_use(runner);
+    if used.is_empty() { Err(CopyError::UnusedBackup.into()) } else { Ok(()) }
 }

@@ -1,6 +1,8 @@
 //! Decides the result of a rehearsal or boot test from the boots of its copies.
 //!
-//! After a failure, the instance boots as it runs now. That control shows whether the isolation is the cause.
+//! The instance also boots as it runs now. That control shows whether the isolation is the cause of a failure.
+
+use std::collections::BTreeSet;
 
 use blixard_host::backup::error::OperationError;
 use blixard_host::trial::view::ViewLost;
@@ -15,7 +17,8 @@ pub type Boot = Result<Readiness, JobError>;
 /// Whether a copy has become ready and stayed so.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Readiness {
-    Ready,
+    /// These units are broken nevertheless.
+    Ready(BTreeSet<String>),
     Failed(Failure),
 }
 
@@ -23,30 +26,40 @@ pub enum Readiness {
 pub enum Verdict {
     Passed,
     Failed(Failure),
-    /// The control has this failure, which explains that of the tested copy. The test proves nothing.
+    /// The control fails in the same way as the tested copy, whose failure this is. The test proves nothing.
     ControlFailed(Failure),
 }
 
 /// Returns the result of a boot, if `report` ends it.
 pub fn boot_result(report: Report) -> Option<Boot> {
     match report {
-        Report::Ready => Some(Ok(Readiness::Ready)),
+        Report::Ready => Some(Ok(Readiness::Ready(BTreeSet::new()))),
+        Report::ReadyDespite(broken) => Some(Ok(Readiness::Ready(broken))),
         Report::Unready(failure) | Report::Exited(failure) => Some(Ok(Readiness::Failed(failure))),
         Report::Unchecked => Some(Err(CopyError::NoCheck.into())),
         _ => None,
     }
 }
 
-/// Judges the boot of a new system with the present data.
-pub fn of_rehearsal(boot: Boot, boot_control: impl FnOnce() -> Boot) -> Result<Verdict, JobError> {
-    let failure = match boot {
-        Ok(Readiness::Ready) => return Ok(Verdict::Passed),
-        Ok(Readiness::Failed(failure)) => failure,
-        Err(error) if error.lacks_volume() => return Ok(failed(ErrorText::of(&error).message)),
-        Err(error) => return Err(error),
-    };
+/// Returns the units that kept a boot from being ready, or were broken although it was.
+pub fn broken_units(boot: &Boot) -> BTreeSet<String> {
+    match boot {
+        Ok(Readiness::Ready(broken)) => broken.clone(),
+        Ok(Readiness::Failed(failure)) => failure.units.iter().cloned().collect(),
+        Err(_) => BTreeSet::new(),
+    }
+}
 
-    match compare(&failure, boot_control()) {
+/// Judges a new system whose volumes could not be verified.
+pub fn of_missing_volume(error: JobError) -> Result<Verdict, JobError> {
+    if error.lacks_volume() { Ok(failed(ErrorText::of(&error).message)) } else { Err(error) }
+}
+
+/// Judges the boot of a new system with the present data.
+pub fn of_rehearsal(boot: Boot, control: Boot) -> Result<Verdict, JobError> {
+    let Readiness::Failed(failure) = boot? else { return Ok(Verdict::Passed) };
+
+    match compare(&failure, control) {
         // A deployment continues without a result, but must not after a failure that may be real.
         Err(JobError::Copy(unconfirmed @ CopyError::NoControl { .. })) => {
             Ok(Verdict::Failed(Failure { reason: unconfirmed.to_string(), ..failure }))
@@ -55,21 +68,44 @@ pub fn of_rehearsal(boot: Boot, boot_control: impl FnOnce() -> Boot) -> Result<V
     }
 }
 
-/// Judges the boot of a backup with the current system.
-pub fn of_boot_test(boot: Boot, boot_control: impl FnOnce() -> Boot) -> Result<Verdict, JobError> {
-    match boot {
-        Ok(Readiness::Ready) => Ok(Verdict::Passed),
-        Ok(Readiness::Failed(failure)) => compare(&failure, boot_control()),
-        Err(JobError::Copy(CopyError::Lost(lost @ ViewLost::Unreadable { .. }))) => Ok(failed(lost.to_string())),
-        Err(JobError::Operation(damage @ OperationError::Damaged { .. })) => Ok(failed(ErrorText::of(&damage).message)),
-        Err(error) => Err(error),
+/// Judges a backup with the current system. Each function boots a copy, whose boot the given units do not end early. The
+/// control boots only after a failure.
+pub fn of_boot_test(
+    mut boot_backup: impl FnMut(BTreeSet<String>) -> Boot,
+    boot_control: impl FnOnce(BTreeSet<String>) -> Boot,
+) -> Result<Verdict, JobError> {
+    let mut boot = boot_backup(BTreeSet::new());
+    let mut control = None;
+    if matches!(boot, Ok(Readiness::Failed(_))) {
+        let suspects = broken_units(&boot);
+        control = Some(boot_control(suspects.clone()));
+
+        // The guest becomes ready without these units, so they may have ended the boot of a good backup.
+        if let Some(Ok(Readiness::Ready(broken))) = &control
+            && !suspects.is_empty()
+            && suspects.is_subset(broken)
+        {
+            boot = boot_backup(broken.clone());
+        }
+    }
+
+    match (boot, control) {
+        (Ok(Readiness::Failed(failure)), Some(control)) => compare(&failure, control),
+        (Ok(_), _) => Ok(Verdict::Passed),
+        (Err(JobError::Copy(CopyError::Lost(lost @ ViewLost::Unreadable { .. }))), _) => Ok(failed(lost.to_string())),
+        (Err(JobError::Operation(damage @ OperationError::Damaged { .. })), _) => {
+            Ok(failed(ErrorText::of(&damage).message))
+        }
+        (Err(error), _) => Err(error),
     }
 }
 
 /// Judges `failure` by the boot of its control.
 fn compare(failure: &Failure, control: Boot) -> Result<Verdict, JobError> {
     match control {
-        Ok(Readiness::Failed(control)) if failure.is_explained_by(&control) => Ok(Verdict::ControlFailed(control)),
+        Ok(Readiness::Failed(control)) if failure.is_explained_by(&control) => {
+            Ok(Verdict::ControlFailed(failure.clone()))
+        }
         Ok(_) => Ok(Verdict::Failed(failure.clone())),
         Err(error) if error.is_cancellation() => Err(error),
         Err(error) => {

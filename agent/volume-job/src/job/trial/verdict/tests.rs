@@ -7,14 +7,16 @@ use super::*;
 /// A verdict, or the message of the error that leaves a test without one.
 type Judged = Result<Verdict, String>;
 
-/// Judges a rehearsal. Without a `control`, none may be booted.
+/// Judges a rehearsal. Without a `control`, any would do.
 fn rehearsal(boot: Boot, control: Option<Boot>) -> Judged {
-    of_rehearsal(boot, || control.expect("no control is needed")).map_err(|error| error.to_string())
+    of_rehearsal(boot, control.unwrap_or_else(|| Err(CopyError::NoCheck.into()))).map_err(|error| error.to_string())
 }
 
-/// Like [`rehearsal`], for a boot test.
+/// Judges a boot test. Without a `control`, none may be booted.
 fn boot_test(boot: Boot, control: Option<Boot>) -> Judged {
-    of_boot_test(boot, || control.expect("no control is needed")).map_err(|error| error.to_string())
+    let mut boot = Some(boot);
+    of_boot_test(|_| boot.take().expect("one boot is enough"), |_| control.expect("no control is needed"))
+        .map_err(|error| error.to_string())
 }
 
 const BOTH: [fn(Boot, Option<Boot>) -> Judged; 2] = [rehearsal, boot_test];
@@ -23,13 +25,27 @@ fn strings(texts: &[&str]) -> Vec<String> {
     texts.iter().map(ToString::to_string).collect()
 }
 
+fn ready(broken: &[&str]) -> Readiness {
+    Readiness::Ready(strings(broken).into_iter().collect())
+}
+
 /// Returns the failure of the tested copy.
 fn unready(units: &[&str]) -> Failure {
-    Failure { reason: "the copy is not ready".to_owned(), units: strings(units), log: strings(&["copy's log"]) }
+    Failure {
+        reason: "the copy is not ready".to_owned(),
+        units: strings(units),
+        log: strings(&["copy's log"]),
+        ..<_>::default()
+    }
 }
 
 fn unready_control(units: &[&str]) -> Failure {
-    Failure { reason: "the control is not ready".to_owned(), units: strings(units), log: strings(&["control's log"]) }
+    Failure {
+        reason: "the control is not ready".to_owned(),
+        units: strings(units),
+        log: strings(&["control's log"]),
+        ..<_>::default()
+    }
 }
 
 fn cancelled() -> JobError {
@@ -63,7 +79,7 @@ fn interruptions() -> Vec<JobError> {
 #[test]
 fn a_boot_ends_when_its_guest_is_ready_is_unready_or_exits() {
     let result = |report| boot_result(report).map(Result::unwrap);
-    assert_eq!(result(Report::Ready), Some(Readiness::Ready));
+    assert_eq!(result(Report::Ready), Some(ready(&[])));
     assert_eq!(result(Report::Unready(unready(&["db"]))), Some(Readiness::Failed(unready(&["db"]))));
     assert_eq!(result(Report::Exited(unready(&[]))), Some(Readiness::Failed(unready(&[]))));
     for report in [Report::Started { has_network: true }, Report::Listening, Report::Waiting("refused".to_owned())] {
@@ -79,7 +95,7 @@ fn a_guest_without_a_readiness_check_neither_passes_nor_fails() {
 #[test]
 fn a_ready_copy_passes_without_a_control() {
     for judge in BOTH {
-        assert_eq!(judge(Ok(Readiness::Ready), None), Ok(Verdict::Passed));
+        assert_eq!(judge(Ok(ready(&[])), None), Ok(Verdict::Passed));
     }
 }
 
@@ -88,7 +104,7 @@ fn a_failure_counts_if_the_control_is_ready() {
     for judge in BOTH {
         for failure in [unready(&[]), unready(&["db"])] {
             assert_eq!(
-                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(Readiness::Ready))),
+                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(ready(&[])))),
                 Ok(Verdict::Failed(failure))
             );
         }
@@ -96,10 +112,11 @@ fn a_failure_counts_if_the_control_is_ready() {
 }
 
 #[test]
-fn a_failure_counts_if_it_has_a_failed_unit_that_the_control_lacks() {
+fn a_failure_counts_if_the_control_has_another() {
     for judge in BOTH {
         for (failure, control) in [
             (unready(&["db"]), unready_control(&[])),
+            (unready(&[]), unready_control(&["acme"])),
             (unready(&["db"]), unready_control(&["acme"])),
             (unready(&["acme", "db"]), unready_control(&["acme"])),
         ] {
@@ -112,7 +129,7 @@ fn a_failure_counts_if_it_has_a_failed_unit_that_the_control_lacks() {
 }
 
 #[test]
-fn a_failure_proves_nothing_if_the_control_has_all_of_its_failed_units() {
+fn a_failure_proves_nothing_if_the_control_has_it_too_and_keeps_its_own_log() {
     for judge in BOTH {
         for (failure, control) in [
             (unready(&["acme"]), unready_control(&["acme"])),
@@ -120,18 +137,27 @@ fn a_failure_proves_nothing_if_the_control_has_all_of_its_failed_units() {
             (unready(&[]), unready_control(&[])),
         ] {
             assert_eq!(
-                judge(Ok(Readiness::Failed(failure)), Some(Ok(Readiness::Failed(control.clone())))),
-                Ok(Verdict::ControlFailed(control))
+                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(Readiness::Failed(control)))),
+                Ok(Verdict::ControlFailed(failure))
             );
         }
     }
 }
 
 #[test]
+fn a_backup_boots_again_if_its_broken_units_do_not_keep_the_control_from_being_ready() {
+    let boot_backup = |excused: BTreeSet<String>| {
+        Ok(if excused.contains("acme") { ready(&["acme"]) } else { Readiness::Failed(unready(&["acme"])) })
+    };
+    assert_eq!(of_boot_test(boot_backup, |excused| Ok(Readiness::Ready(excused))).unwrap(), Verdict::Passed);
+    assert_eq!(of_boot_test(boot_backup, |_| Ok(ready(&[]))).unwrap(), Verdict::Failed(unready(&["acme"])));
+}
+
+#[test]
 fn a_control_that_cannot_boot_fails_a_rehearsal_but_leaves_a_backup_untested() {
     let boot = || Ok(Readiness::Failed(unready(&["db"])));
     let control = || Some(Err(CopyError::NoVolumes.into()));
-    let reason = "the copy is not ready; the control was not booted: its volumes are not on this host".to_owned();
+    let reason = "the copy is not ready; the control has no result: its volumes are not on this host".to_owned();
 
     assert_eq!(boot_test(boot(), control()), Err(reason.clone()));
     assert_eq!(rehearsal(boot(), control()), Ok(Verdict::Failed(Failure { reason, ..unready(&["db"]) })));
@@ -168,8 +194,9 @@ fn a_system_that_would_not_find_a_volume_fails_its_rehearsal_without_a_control()
         (renamed(), r#"its volume "new.img" would start without data, which may be in the unused "old.img""#),
         (missing.into(), "db-0 is waiting for its volumes: data.img is missing in /v"),
     ] {
-        assert_eq!(rehearsal(Err(error), None), Ok(failed(reason.to_owned())));
+        assert_eq!(of_missing_volume(error).unwrap(), failed(reason.to_owned()));
     }
+    of_missing_volume(cancelled()).unwrap_err();
 }
 
 #[test]
