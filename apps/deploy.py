@@ -17,7 +17,15 @@ from pathlib import Path
 from facts import Table, is_of_another_machine
 from lock import Locks
 from outcome import errors_of, find_member, has_members, has_quorum, read_status, report, wait_for_status
-from preview import ask_about_removals, record_losses, refuse_losses, show_losses, show_plan
+from preview import (
+    ask_about_removals,
+    ask_about_unused_directories,
+    record_losses,
+    refuse_losses,
+    show_losses,
+    show_plan,
+    show_unused_directories,
+)
 from rehearsal import rehearse
 from remote import Failure, Host, Unreachable, nix, printable, read_hosts, run_app, script_file, shared_connections
 from switch import cancel_reboot, switch
@@ -36,7 +44,7 @@ def argument_parser() -> argparse.ArgumentParser:
     parser.add_argument("--skip", action="append", default=[], metavar="HOST", help="leave out a host that is down")
     parser.add_argument("--dry-run", action="store_true", help="copy the systems, show what they would change, and stop")
     parser.add_argument("--rehearse", action="store_true",
-                        help="first boot each changed VM's new system on a copy of its data, and stop if that fails")
+                        help="first update each changed VM on an offline copy of its data, and stop if that fails")
     parser.add_argument("--accept-loss", action="append", default=[], metavar="HOST",
                         help="deploy although this host loses something that it may need to boot or to be reached")
     return parser
@@ -86,12 +94,15 @@ def deploy(hosts: list[Host], locks: Locks, arguments: argparse.Namespace) -> No
     for name in sorted({printable(node["name"]) for node in status.get("nodes", [])} - listed):
         print(f"warning: {name} is not in site.nix, but stays a member until you run `blixard node remove {name}`")
     removed = show_plan(member, systems[member], status)
+    unused = show_unused_directories(systems) if status.get("nodes") else []
     refuse_losses(losses, arguments.accept_loss)
     if arguments.rehearse:
         rehearse(member, systems[member], is_dry_run=arguments.dry_run)
     if arguments.dry_run:
         return
+
     ask_about_removals(removed)
+    ask_about_unused_directories(unused)
     record_losses(losses)
     install(members_first(systems, status), locks, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
     if arguments.boot:

@@ -1,5 +1,6 @@
 """Shows what a deployment does to the hosts and the VMs, and obtains the user's consent before any host is switched."""
 
+import contextlib
 import json
 import shlex
 import sys
@@ -94,8 +95,34 @@ def has_data(vm: Table, declared: Table) -> bool:
     return bool(vm["volumesNode"] or vm["diskMiB"] or is_on_shared_storage)
 
 
+def show_unused_directories(systems: dict[Host, str]) -> list[str]:
+    """Prints and returns the data directories that the new guests no longer use, each as INSTANCE:PATH."""
+    unused: set[str] = set()
+    # A host knows only the runners that it has, and that of a pinned VM may be on no other.
+    for host, system in systems.items():
+        # A host without an agent, or with an older one, has no such plan.
+        plan = host.read("read the plan", f"blixard plan --json {shlex.quote(system + MANIFEST)} 2> /dev/null || true")
+        with contextlib.suppress(ValueError):
+            unused.update(f"{each['instance']}:{each['path']}" for each in json.loads(plan).get("unusedDirectories", []))
+
+    if unused:
+        print(printable(f"warning: this leaves data directories unused: {', '.join(sorted(unused))}"), flush=True)
+    return sorted(unused)
+
+
 def ask_about_removals(removed: list[str]) -> None:
-    if removed and sys.stdin.isatty():
-        print(printable(f"Remove {', '.join(removed)}? [y/N] "), end="", file=sys.stderr, flush=True)
+    if removed:
+        ask(f"Remove {', '.join(removed)}?", "to keep a VM, declare it again under its name")
+
+
+def ask_about_unused_directories(unused: list[str]) -> None:
+    if unused:
+        ask(f"Stop using {', '.join(unused)}?", "migrate the data, or keep each service on its directory")
+
+
+def ask(question: str, hint: str) -> None:
+    """Cancels the deployment unless the user agrees. Without a terminal, it continues."""
+    if sys.stdin.isatty():
+        print(printable(f"{question} [y/N] "), end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise Failure("cancelled; no host was switched", "to keep a VM, declare it again under its name")
+            raise Failure("cancelled; no host was switched", hint)

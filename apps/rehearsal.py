@@ -1,31 +1,48 @@
 """Boots the new systems of the VMs as test copies, before any host is switched."""
 
 import shlex
-import sys
 
 from outcome import MANIFEST
+from preview import ask
 from remote import Failure, Host, printable
 
 # The exit statuses of `blixard plan --rehearse`. After any other, some VM was not rehearsed.
 PASSED = "0"
 FAILED = "4"
+STATUS_MARK = "@@blixard-status@@"
+# The first line after the plan.
+HEADINGS = ("Rehearsing ", "Nothing to rehearse")
 
 
 def rehearse(host: Host, system: str, *, is_dry_run: bool) -> None:
     """Prints the results. Fails if a VM has failed, or if the user does not want to continue without a result."""
-    host.say("rehearsing the changed VMs; each takes its boot time and up to 30 s more")
-    script = f"blixard plan --rehearse {shlex.quote(system + MANIFEST)} 2>&1 && echo 0 || echo $?"
-    output, _, status = host.read("rehearse the update", script).rstrip().rpartition("\n")
-    # The plan has been shown already.
-    _, heading, results = output.partition("\nRehearsing ")
-    print(printable(f"{heading}{results}".strip() or output.strip()), flush=True)
+    host.say("rehearsing the changed VMs; each boots twice")
+    status = show_rehearsal(host, system)
     if status == FAILED:
         raise Failure("the update has failed its rehearsal; no host was switched, and no VM was changed",
                       "fix the VM; `blixard vm try VM --runner PATH` opens a shell in a copy with its new runner")
     if status == PASSED:
         return
     print("warning: the update was not rehearsed for every VM", flush=True)
-    if not is_dry_run and sys.stdin.isatty():
-        print("Deploy anyway? [y/N] ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise Failure("cancelled; no host was switched", "remove the cause above, or deploy without --rehearse")
+    if not is_dry_run:
+        ask("Deploy anyway?", "remove the cause above, or deploy without --rehearse")
+
+
+def show_rehearsal(host: Host, system: str) -> str:
+    """Prints the progress and the results as they arrive. Returns the exit status."""
+    script = f"blixard plan --rehearse {shlex.quote(system + MANIFEST)} && echo {STATUS_MARK}0 || echo {STATUS_MARK}$?"
+    # The plan has been shown already, so its lines matter only if no rehearsal follows.
+    plan: list[str] | None = []
+    status = ""
+    for line in host.stream("rehearse the update", script):
+        if line.startswith(STATUS_MARK):
+            status = line.removeprefix(STATUS_MARK)
+        elif plan is None or line.startswith(HEADINGS):
+            plan = None
+            print(printable(line), flush=True)
+        else:
+            plan.append(line)
+
+    if plan:
+        print(printable("\n".join(plan).strip()), flush=True)
+    return status

@@ -2,6 +2,7 @@
 
 import contextlib
 import ipaddress
+import itertools
 import json
 import re
 import shlex
@@ -55,17 +56,34 @@ class Host:
         # The script may contain a secret, and root's shell may be any, so it is no argument.
         done = subprocess.run(["ssh", *options, f"root@{self.address}", "sh -eu"], capture_output=True, text=True,
                               input=f"{{\n{script}\n}} < /dev/null\n", errors="replace", check=False)
-        message = f"{self.name}: cannot {step}: {done.stderr.strip() or f'exit status {done.returncode}'}"
-        if done.returncode == SSH_ERROR:
-            raise Unreachable(message, f"check that `ssh root@{self.address}` logs in with a key; "
-                                       f"to deploy without it, run `nix run .#deploy -- --skip {self.name}`")
-        if done.returncode:
-            raise Failure(message, f"fix that on {self.name}, and run this command again")
+        self._check(step, done.returncode, done.stderr)
         return done.stdout
 
     def read(self, step: str, script: str) -> str:
         """Like `run`, but leaves out what a login script prints."""
         return self.run(step, f"echo {OUTPUT_MARK}\n{script}").partition(f"{OUTPUT_MARK}\n")[2]
+
+    def stream(self, step: str, script: str) -> Iterator[str]:
+        """Like `read`, but yields each line of both outputs as it arrives."""
+        command = ["ssh", *self.ssh_options, f"root@{self.address}", "sh -eu"]
+        with tempfile.TemporaryFile("w+") as source, tempfile.TemporaryFile("w+", errors="replace") as errors:
+            source.write(f"{{\necho {OUTPUT_MARK}\n{script}\n}} < /dev/null 2>&1\n")
+            source.seek(0)
+            with subprocess.Popen(command, stdin=source, stdout=subprocess.PIPE, stderr=errors, errors="replace") as ssh:
+                lines = (line.removesuffix("\n") for line in ssh.stdout or [])
+                yield from itertools.islice(itertools.dropwhile(lambda line: not line.endswith(OUTPUT_MARK), lines), 1, None)
+
+            errors.seek(0)
+            self._check(step, ssh.returncode, errors.read())
+
+    def _check(self, step: str, status: int, errors: str) -> None:
+        """Raises the failure of a script that has exited with this status and standard error."""
+        message = f"{self.name}: cannot {step}: {errors.strip() or f'exit status {status}'}"
+        if status == SSH_ERROR:
+            raise Unreachable(message, f"check that `ssh root@{self.address}` logs in with a key; "
+                                       f"to deploy without it, run `nix run .#deploy -- --skip {self.name}`")
+        if status:
+            raise Failure(message, f"fix that on {self.name}, and run this command again")
 
     def log_out(self) -> None:
         """Closes the shared connection, so that the next command is a new login."""

@@ -3,12 +3,14 @@
 import argparse
 import contextlib
 import io
+import json
+import os
 from unittest import mock
 
 import deploy
 from local_host import LocalHostTest
-from rehearsal import rehearse
-from remote import Failure
+from rehearsal import rehearse, show_rehearsal
+from remote import Failure, Host
 
 
 class Rehearsals(LocalHostTest):
@@ -24,7 +26,36 @@ class Rehearsals(LocalHostTest):
 
     def test_a_passed_rehearsal_shows_only_its_results(self):
         self.rehearse(0, answer="n")
-        self.assertTrue(self.output.getvalue().endswith("more\nRehearsing db-0\ndb-0: \\x1b[2J\n"), self.output.getvalue())
+        self.assertTrue(self.output.getvalue().endswith("twice\nRehearsing db-0\ndb-0: \\x1b[2J\n"), self.output.getvalue())
+
+    def test_each_line_is_shown_before_the_rehearsal_ends(self):
+        fifo = self.root / "seen"
+        os.mkfifo(fifo)
+        self.program("blixard", f"echo Rehearsing db-0; echo booting >&2; timeout 30 cat {fifo}")
+        with mock.patch("builtins.print", lambda line, **_: line == "booting" and fifo.write_text("")):
+            self.assertEqual(show_rehearsal(self.host, "/system"), "0")
+
+    def test_an_error_before_the_rehearsal_is_shown_and_a_lost_connection_is_a_failure(self):
+        self.program("blixard", "echo error: no quorum >&2; exit 1")
+        self.assertEqual((show_rehearsal(self.host, "/system"), self.output.getvalue()), ("1", "error: no quorum\n"))
+        self.program("ssh", "echo reset >&2; exit 255")
+        self.assertRaisesRegex(Failure, "cannot rehearse the update: reset", show_rehearsal, self.host, "/system")
+
+    def test_a_terminal_is_asked_about_a_directory_that_any_host_finds_unused(self):
+        plan = json.dumps({"unusedDirectories": [{"instance": "db-0", "path": "/var/lib/postgresql/16"}]})
+        self.program("blixard", f"case $3 in /pinned/*) echo '{plan}';; /old/*) echo {{}};; *) exit 1;; esac")
+        systems = {Host(name, "192.0.2.1"): f"/{name}" for name in ["down", "old", "pinned"]}
+        arguments = argparse.Namespace(dry_run=False, skip=[], boot=False, accept_loss=[], rehearse=False, timeout=1)
+        steps = dict.fromkeys(["check_survey", "share_secret", "install", "report"], mock.DEFAULT)
+        with (
+            mock.patch.multiple(deploy, build_and_copy=lambda *_, **__: systems, **steps,
+                                show_losses=lambda *_, **__: [], show_plan=lambda *_: [],
+                                find_member=lambda hosts: (hosts[0], {"nodes": [{"name": "old"}]})) as mocks,
+            mock.patch.multiple("sys", stdin=mock.Mock(isatty=lambda: True, readline=lambda: "n"), stderr=self.output),
+        ):
+            self.assertRaisesRegex(Failure, "cancelled", deploy.deploy, list(systems), mock.Mock(), arguments)
+        self.assertIn("Stop using db-0:/var/lib/postgresql/16? [y/N]", self.output.getvalue())
+        mocks["install"].assert_not_called()
 
     def test_any_other_status_is_a_warning_and_a_terminal_is_asked(self):
         for count, status in enumerate([1, 2, 3, 127], 1):
