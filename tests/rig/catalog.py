@@ -24,7 +24,7 @@ def kvm_scenarios() -> list[str]:
 
 
 def on_request() -> list[str]:
-    """Returns the scenarios of tests/kvm: those with KVM, and the longer ones about disk images."""
+    """Returns the scenarios of tests/kvm: those with KVM, and the longer ones with a Debian guest."""
     return [name for name, directory in scenario_directories().items() if directory.parent.name in ("kvm", "images")]
 
 

@@ -247,6 +247,28 @@ with subtest("an action on several VMs shows a plan and a result for each"):
     alpha.succeed("blixard vm start db")
     wait_for("another boot", lambda: answer(alpha, "web-0"), lambda seen: seen and seen != before)
 
+with subtest("an operator rolls an update back and retries it, and a crash loop is never shown as running"):
+    # This guest stays up after its third exit.
+    script = "echo >> runs; [ $(wc -l < runs) -gt 3 ] || exit 3; exec sleep infinity"
+    [flaky, *_] = [add_stand_in_runner(host, "flaky", "qemu", script) for host in hosts]
+    alpha.succeed(f"blixard vm create flaky --runner {flaky} --vcpus 1 --memory 32M --no-kvm")
+
+    wait_for_state(alpha, "db-0", "running")
+    [runner, *_] = [add_changed_runner(host, limited["vms"]["db"]["runners"][0]) for host in hosts]
+    never_ready = limited["vms"]["db"] | {"runners": [runner], "ready": "tcp://:81"}
+    apply(alpha, limited | {"vms": limited["vms"] | {"db": never_ready}})
+    act("vms/db-0", "Roll back")
+    expect(button(operator, "Retry update")).to_be_visible()
+    button(operator, "Retry update").click()
+    button(operator.get_by_role("dialog"), "Update").click()
+    expect(button(operator, "Roll back")).to_be_visible()
+    apply(alpha, limited)
+
+    open_view(operator, "vms/flaky-0", "flaky-0")
+    expect(operator.get_by_role("main").locator(".badge.bad").first).to_have_text("crash loop")
+    alpha.succeed("blixard vm rm flaky")
+    wait_for_health(alpha)
+
 with subtest("a task has a log, and an admin cancels it"):
     admin = visit("chief", "admin")
     alpha.succeed("blixard task run --name report --memory 32M -- sh -c 'echo counted $((6 * 7)); exec tail -f /dev/null'")

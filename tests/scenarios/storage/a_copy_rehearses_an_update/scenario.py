@@ -94,6 +94,8 @@ with subtest("a copy has the present data, and neither its writes nor its packet
 
 with subtest("an update that fails on the data is caught, with its log, and passes once the data is fixed"):
     primary.succeed("mkdir -p /srv/backup")
+    files = "cd /data; touch -d 2020-01-02 old; chown 7:8 old; chmod 664 old; ln -s /gone link; sync"
+    other.succeed(f"blixard ssh shop '{files}'")
     other.succeed("blixard volume backup shop", timeout=MAX_WAIT)
     (runner,) = {add_migrating_runner(host, wanted["vms"]["shop"]["runners"][0], MIGRATION) for host in hosts}
     updated = with_runner(runner)
@@ -121,6 +123,8 @@ with subtest("the original has lost no request and no write, and its copy is sti
 with subtest("one command gets a directory back from a backup"):
     other.succeed("blixard cp --backup -r shop:/data /run/restored", timeout=MAX_WAIT)
     assert other.succeed("sqlite3 /run/restored/database 'SELECT count(*) FROM orders'").strip() == "2"
+    kept = other.succeed("cd /run/restored; stat -c '%u:%g %a' old; date -r old +%F; readlink link")
+    assert kept.split() == ["7:8", "664", "2020-01-02", "/gone"], kept
 
 with subtest("a backup that the current system cannot boot is a problem until a later one passes its scheduled test"):
     apply(other, updated)
