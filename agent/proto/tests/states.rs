@@ -82,7 +82,9 @@ fn keys<'a>(script: &'a str, name: &str) -> BTreeSet<&'a str> {
 fn the_web_ui_describes_every_rollout_state_and_only_existing_instance_states() {
     assert_eq!(keys(&read("../daemon/ui/overview.js"), "ROLLOUTS"), labels::<RolloutPhase>());
     let script = read("../daemon/ui/instance.js");
-    let described = keys(&script, "HEALTH");
+    let mut described = keys(&script, "HEALTH");
+    // The web UI derives this state from a running instance's `is_in_crash_loop`.
+    assert!(described.remove("crash loop") && read("../daemon/ui/health.js").contains(r#"? "crash loop" :"#));
     assert!(described.is_subset(&labels::<InstanceState>()), "{described:?}");
 }
 

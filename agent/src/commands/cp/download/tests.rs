@@ -23,13 +23,13 @@ fn listing(directory: &Path) -> String {
 }
 
 #[test]
-fn a_directory_keeps_its_owners_modes_times_and_links() {
+fn as_root_a_directory_keeps_its_owners_modes_times_and_links() {
     let root = tempfile::tempdir().unwrap();
     let long = "n".repeat(200);
     let files = format!(
         "mkdir -p guest/real/sealed; cd guest; ln -s real data; cd real; echo text > 'a b'; ln 'a b' sealed/{long}; \
          ln -s 'a b' near; ln -s /nix/store/gone far; chmod 664 'a b'; chmod 2775 .; chmod 500 sealed; \
-         [ $(id -u) != 0 ] || chown -h 71:72 'a b' far sealed; find . -exec touch -h -d 2020-01-02 {{}} +"
+         chown -h 71:72 'a b' far sealed; find . -exec touch -h -d 2020-01-02 {{}} +"
     );
     shell(root.path(), &files);
 
