@@ -60,7 +60,7 @@ struct Viewer {
 }
 
 impl Console {
-    pub fn new(terminal: OwnedFd) -> io::Result<Self> {
+    pub fn new(terminal: OwnedFd, settled_at: Instant) -> io::Result<Self> {
         ioctl_fionbio(&terminal, true)?;
         Ok(Self {
             terminal,
@@ -68,8 +68,13 @@ impl Console {
             scrollback: VecDeque::new(),
             input: VecDeque::new(),
             line: Vec::new(),
-            rate_limiter: JournalRateLimiter::new(Instant::now()),
+            rate_limiter: JournalRateLimiter::new(settled_at),
         })
+    }
+
+    /// See [`JournalRateLimiter::settled_at`].
+    pub fn settled_at(&self) -> Instant {
+        self.rate_limiter.settled_at()
     }
 
     /// Returns whether the viewer limit is reached.

@@ -11,6 +11,7 @@
 //!
 //! The service also [monitors](super::monitor) each guest, to record why it stopped.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
@@ -97,7 +98,7 @@ struct VmConsole {
 }
 
 impl VmConsole {
-    fn new(run_dir: &RunDir, unit: String, terminal: OwnedFd) -> io::Result<Self> {
+    fn new(run_dir: &RunDir, unit: String, terminal: OwnedFd, settled_at: Instant) -> io::Result<Self> {
         let name = instance_of(&unit);
         let files = if unit.starts_with(TASK_UNIT_PREFIX) {
             name.parse().ok().map(|task| run_dir.task_run(task))
@@ -105,7 +106,7 @@ impl VmConsole {
             name.parse().ok().map(|instance| run_dir.vm_run(&instance))
         };
         let monitor = files.and_then(|files| GuestMonitor::open(&unit, files, Instant::now()));
-        Ok(Self { unit, console: Console::new(terminal)?, monitor })
+        Ok(Self { unit, console: Console::new(terminal, settled_at)?, monitor })
     }
 
     /// Handles poll events. Returns whether the hypervisor still has the terminal open.
@@ -149,6 +150,8 @@ struct ConsoleService {
     pending: Vec<UnixStream>,
     /// Oldest first: the console of a restarted VM comes after that of its previous run.
     open: Vec<VmConsole>,
+    /// When the earlier runs of each unit will be within the rate limit.
+    settled_at: BTreeMap<String, Instant>,
 }
 
 impl ConsoleService {
@@ -157,9 +160,9 @@ impl ConsoleService {
         run_dir::remove(&path).map_err(io::Error::other)?;
         let listener = UnixListener::bind(&path)?;
         listener.set_nonblocking(true)?;
-        let serve = |(unit, terminal)| VmConsole::new(run_dir, unit, terminal);
+        let serve = |(unit, terminal)| VmConsole::new(run_dir, unit, terminal, Instant::now());
         let open = terminals.into_iter().map(serve).collect::<io::Result<_>>()?;
-        Ok(Self { run_dir: run_dir.clone(), listener, pending: Vec::new(), open })
+        Ok(Self { run_dir: run_dir.clone(), listener, pending: Vec::new(), open, settled_at: BTreeMap::new() })
     }
 
     /// Waits for events, at most `until` then, and handles them. Passes each line to `log`, with its VM's unit name.
@@ -169,7 +172,11 @@ impl ConsoleService {
         self.open.retain_mut(|served| {
             let (console_events, others) = events.split_at(served.console.poll_fds().count());
             events = others;
-            served.handle_events(console_events, log)
+            let is_open = served.handle_events(console_events, log);
+            if !is_open {
+                self.settled_at.insert(served.unit.clone(), served.console.settled_at());
+            }
+            is_open
         });
         let pending = std::mem::take(&mut self.pending);
         for (connection, events) in pending.into_iter().zip(&own[1..]) {
@@ -212,7 +219,11 @@ impl ConsoleService {
                 // If this fails, the console is lost only when this service restarts.
                 let _ =
                     sd_notify::notify_with_fds(&[NotifyState::FdStore, NotifyState::FdName(unit)], &[terminal.as_fd()]);
-                self.open.push(VmConsole::new(&self.run_dir, unit.to_owned(), terminal)?);
+
+                let now = Instant::now();
+                self.settled_at.retain(|_, settled_at| *settled_at > now);
+                let settled_at = self.settled_at.remove(unit).unwrap_or(now);
+                self.open.push(VmConsole::new(&self.run_dir, unit.to_owned(), terminal, settled_at)?);
             }
             // Closing the connection is the response.
             (Some((DRAIN, unit)), None) => {
@@ -405,6 +416,19 @@ mod tests {
         let mut guest = rig.start("web-0");
         guest.write_all(&[b"noise\n".repeat(12_000), b"the cause\n".to_vec()].concat()).unwrap();
         assert!(std::iter::repeat_with(|| rig.logged()).any(|line| line.ends_with("the cause")));
+    }
+
+    #[test]
+    fn a_restart_earns_no_new_burst() {
+        let rig = Rig::new();
+        let lines_of_run = || {
+            let mut guest = rig.start("web-0");
+            guest.write_all(format!("{}end", "x\n".repeat(12_000)).as_bytes()).unwrap();
+            drop(guest);
+            std::iter::repeat_with(|| rig.logged()).take_while(|line| !line.ends_with("end")).count()
+        };
+        assert!(lines_of_run() > 10_000);
+        assert!(lines_of_run() < 1000);
     }
 
     #[test]
