@@ -43,6 +43,7 @@
       nixosModules = {
         default = self.nixosModules.blixard;
         blixard = import ./modules/with.nix {
+          flake = self;
           microvm = microvm.outPath;
           package = pkgs: self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
         };

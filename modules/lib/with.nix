@@ -3,6 +3,8 @@
   # pkgs → the package
   package,
   microvm,
+  # The flake, which the host's modules then get as their argument `blixard`.
+  flake ? null,
 }:
 {
   # Deduplicates repeated imports.
@@ -12,6 +14,7 @@
     (
       { lib, pkgs, ... }:
       {
+        _module.args = lib.optionalAttrs (flake != null) { blixard = lib.mkOptionDefault flake; };
         services.blixard = {
           package = lib.mkDefault (package pkgs);
           microvm = lib.mkDefault microvm;
