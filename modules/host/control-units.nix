@@ -19,31 +19,33 @@ let
       DefaultDependencies = false;
       CollectMode = "inactive-or-failed";
     };
-    serviceConfig = import ../lib/confined.nix // {
-      Type = "oneshot";
-      Slice = "system.slice";
-      PrivateTmp = false;
-      ExecStart = "${lib.getExe cfg.package} gate ${command} %i";
-      # A stop extends this by the VM's stop timeout.
-      TimeoutStartSec = "60s";
-      NotifyAccess = "main";
-      # The launcher finds the VM's processes and switches to their user.
-      ProtectProc = "default";
-      UMask = "0077";
-      CapabilityBoundingSet = [
-        "CAP_SETGID"
-        "CAP_SETUID"
-      ];
-      PrivateDevices = true;
-      ReadWritePaths = [
-        "-/run/blixard/vms"
-        "-${cfg.settings.node.data_dir}/vms"
-      ];
-      SystemCallFilter = [
-        "@system-service"
-        "~@resources"
-      ];
-    };
+    serviceConfig =
+      import ../lib/confined.nix
+      // import ../lib/builds-views.nix {
+        Type = "oneshot";
+        Slice = "system.slice";
+        PrivateTmp = false;
+        ExecStart = "${lib.getExe cfg.package} gate ${command} %i";
+        # A stop extends this by the VM's stop timeout.
+        TimeoutStartSec = "60s";
+        NotifyAccess = "main";
+        # The launcher finds the VM's processes and switches to their user.
+        ProtectProc = "default";
+        UMask = "0077";
+        CapabilityBoundingSet = [
+          "CAP_SETGID"
+          "CAP_SETUID"
+        ];
+        PrivateDevices = true;
+        ReadWritePaths = [
+          "-/run/blixard/vms"
+          "-${cfg.settings.node.data_dir}/vms"
+        ];
+        SystemCallFilter = [
+          "@system-service"
+          "~@resources"
+        ];
+      };
   };
 in
 {

@@ -1,7 +1,7 @@
 # The read-only virtiofs shares of a VM that is not pinned. The launcher starts and stops this service.
 #
-# The commands come from the VM's runner, and so from whoever may create VMs. They therefore run as the VM user, and see no more
-# than the runner itself does.
+# The commands come from the VM's runner, and so from whoever may create VMs. They therefore run as the VM user, each in a view
+# of its directory.
 {
   config,
   lib,
@@ -23,7 +23,7 @@ in
         "blixard-auto@%i.service"
         "blixard-vm@%i.service"
       ];
-      serviceConfig = {
+      serviceConfig = import ../lib/builds-views.nix {
         Type = "notify";
         EnvironmentFile = "-/run/blixard/vms/%i.directory-shares";
         ExecStart = "${lib.getExe cfg.package} gate directories \${RUNNER}";
@@ -36,7 +36,9 @@ in
           (path "-${node.data_dir}")
           "-/run/blixard"
         ];
-        CapabilityBoundingSet = "";
+        # An older release would pass it on to the runner's command.
+        AmbientCapabilities = lib.optional (lib.versionAtLeast (cfg.package.version or "0.5"
+        ) "0.5") "CAP_SYS_ADMIN";
         PrivateDevices = true;
         # It would block openat2, with which virtiofsd keeps the guest within the directory.
         RestrictSUIDSGID = false;

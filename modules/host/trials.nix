@@ -27,56 +27,63 @@ in
     ];
     # For the store of a pinned VM, whose runner brings no daemon.
     environment.BLIXARD_VIRTIOFSD = lib.getExe pkgs.virtiofsd;
-    serviceConfig = confined // {
-      Type = "notify";
-      ExecStart = "${lib.getExe cfg.package} gate trial --dnsmasq ${pkgs.dnsmasq}/bin/dnsmasq %i";
-      # The output is the guest's console, which must not choose a priority.
-      SyslogLevelPrefix = false;
-      # The sandbox itself shuts down a guest whose data is still needed.
-      KillSignal = "SIGKILL";
-      SuccessExitStatus = "SIGKILL";
-      UMask = "0077";
-      inherit (instance) LimitMEMLOCK LimitNOFILE SystemCallFilter;
+    serviceConfig =
+      confined
+      // import ../lib/builds-views.nix {
+        Type = "notify";
+        ExecStart = "${lib.getExe cfg.package} gate trial --dnsmasq ${pkgs.dnsmasq}/bin/dnsmasq %i";
+        # The output is the guest's console, which must not choose a priority.
+        SyslogLevelPrefix = false;
+        # The sandbox itself shuts down a guest whose data is still needed.
+        KillSignal = "SIGKILL";
+        SuccessExitStatus = "SIGKILL";
+        UMask = "0077";
+        inherit (instance)
+          LimitMEMLOCK
+          LimitNOFILE
+          PrivateIPC
+          SystemCallFilter
+          ;
 
-      # systemd would continue without a namespace that the kernel refuses, so the sandbox checks that it has one.
-      PrivateNetwork = true;
-      RestrictAddressFamilies = confined.RestrictAddressFamilies ++ [
-        "AF_NETLINK"
-        "AF_PACKET"
-      ];
-      # Of the data directory, it sees only its own files.
-      TemporaryFileSystem = path "${data_dir}:ro";
-      BindPaths = ''"${lib.replaceStrings [ "%" ] [ "%%" ] data_dir}/vms/.trials/%i"'';
-      ReadWritePaths = "/run/blixard/volume-jobs/%i.trial";
-      InaccessiblePaths = "-/run/blixard-shares";
-      DevicePolicy = "closed";
-      DeviceAllow = [
-        "/dev/kvm rw"
-        "/dev/net/tun rw"
-        "/dev/vhost-net rw"
-      ];
-      # For the network, its DHCP server and the guest agent's socket. The runner has none of them.
-      CapabilityBoundingSet = [
-        "CAP_CHOWN"
-        "CAP_DAC_OVERRIDE"
-        "CAP_NET_ADMIN"
-        "CAP_NET_BIND_SERVICE"
-        "CAP_NET_RAW"
-        "CAP_SETGID"
-        "CAP_SETUID"
-      ];
-      # It would block openat2, with which virtiofsd keeps the guest within a share.
-      RestrictSUIDSGID = false;
+        # systemd would continue without a namespace that the kernel refuses, so the sandbox checks that it has one.
+        PrivateNetwork = true;
+        RestrictAddressFamilies = confined.RestrictAddressFamilies ++ [
+          "AF_NETLINK"
+          "AF_PACKET"
+        ];
+        # Of the data directory, it sees only its own files.
+        TemporaryFileSystem = path "${data_dir}:ro";
+        BindPaths = ''"${lib.replaceStrings [ "%" ] [ "%%" ] data_dir}/vms/.trials/%i"'';
+        ReadWritePaths = "/run/blixard/volume-jobs/%i.trial";
+        InaccessiblePaths = "-/run/blixard-shares";
+        DevicePolicy = "closed";
+        DeviceAllow = [
+          "/dev/kvm rw"
+          "/dev/net/tun rw"
+          "/dev/vhost-net rw"
+        ];
+        # For the network, its DHCP server and the guest agent's socket. The runner has none of them.
+        CapabilityBoundingSet = [
+          "CAP_CHOWN"
+          "CAP_DAC_OVERRIDE"
+          "CAP_NET_ADMIN"
+          "CAP_NET_BIND_SERVICE"
+          "CAP_NET_RAW"
+          "CAP_SETGID"
+          "CAP_SETUID"
+        ];
+        # It would block openat2, with which virtiofsd keeps the guest within a share.
+        RestrictSUIDSGID = false;
 
-      # Beside the slices of the VMs, which have the default weight of 100.
-      Slice = "blixard.slice";
-      CPUWeight = 20;
-      IOWeight = 20;
-      IOSchedulingClass = "best-effort";
-      IOSchedulingPriority = 7;
-      OOMScoreAdjust = 1000;
-      # The job reports a killed hypervisor.
-      OOMPolicy = "continue";
-    };
+        # Beside the slices of the VMs, which have the default weight of 100.
+        Slice = "blixard.slice";
+        CPUWeight = 20;
+        IOWeight = 20;
+        IOSchedulingClass = "best-effort";
+        IOSchedulingPriority = 7;
+        OOMScoreAdjust = 1000;
+        # The job reports a killed hypervisor.
+        OOMPolicy = "continue";
+      };
   };
 }

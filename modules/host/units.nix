@@ -13,14 +13,7 @@ let
   blixard = getExe cfg.package;
 
   confined = import ../lib/confined.nix;
-
-  # System calls that a hypervisor uses to sandbox itself.
-  sandboxing = [
-    "seccomp"
-    "landlock_add_rule"
-    "landlock_create_ruleset"
-    "landlock_restrict_self"
-  ];
+  buildsViews = import ../lib/builds-views.nix;
 
   # System calls that a hypervisor uses to pin itself to CPUs and NUMA nodes.
   pinning = [
@@ -83,53 +76,58 @@ let
       # A switch would stop an instance whose drop-in disappears. An uninstall stops the slices, and so their instances.
       unitConfig.X-StopOnRemoval = false;
       startLimitIntervalSec = 0;
-      serviceConfig = confined // {
-        Type = "notify";
-        NotifyAccess = "all";
-        ExecStopPost = "${blixard} gate clean %i";
-        Restart = "always";
-        RestartSec = "2s";
-        # The launcher exits with 79 if the instance must not be started or restarted on this host.
-        RestartPreventExitStatus = 79;
-        SuccessExitStatus = 79;
-        # The agent enforces the start timeout, because it knows whether the guest passes its check.
-        TimeoutStartSec = "infinity";
-        # For disk metrics.
-        IOAccounting = true;
-        LimitNOFILE = 1048576;
-        LimitMEMLOCK = "infinity";
-        UMask = "0077";
-        # This creates the parent too. If that were the StateDirectory and had another group, all volumes would be given to root.
-        StateDirectory = "blixard/vms/.volumes";
-        StateDirectoryMode = "0700";
-        ReadWritePaths = [
-          "-/run/blixard/vms"
-          "-${cfg.settings.node.data_dir}/vms"
-        ];
-        # The launcher needs these to create taps and chown the working directory, before it drops privileges and
-        # executes the runner.
-        CapabilityBoundingSet = [
-          "CAP_CHOWN"
-          "CAP_NET_ADMIN"
-          "CAP_SETGID"
-          "CAP_SETUID"
-        ];
-        DevicePolicy = "closed";
-        DeviceAllow = [
-          "/dev/kvm rw"
-          "/dev/net/tun rw"
-          "/dev/vhost-net rw"
-          "/dev/vhost-vsock rw"
-        ];
-        # No MemoryDenyWriteExecute, because QEMU without KVM uses a JIT. Hypervisors sandbox themselves (seccomp,
-        # landlock).
-        SystemCallFilter = [
-          "@system-service"
-          "~@resources"
-        ]
-        ++ pinning
-        ++ sandboxing;
-      };
+      serviceConfig =
+        confined
+        // buildsViews {
+          Type = "notify";
+          NotifyAccess = "all";
+          ExecStopPost = "${blixard} gate clean %i";
+          Restart = "always";
+          RestartSec = "2s";
+          # The launcher exits with 79 if the instance must not be started or restarted on this host.
+          RestartPreventExitStatus = 79;
+          SuccessExitStatus = 79;
+          # The agent enforces the start timeout, because it knows whether the guest passes its check.
+          TimeoutStartSec = "infinity";
+          # For disk metrics.
+          IOAccounting = true;
+          LimitNOFILE = 1048576;
+          LimitMEMLOCK = "infinity";
+          UMask = "0077";
+          # This creates the parent too. If that were the StateDirectory and had another group, all volumes would be given to root.
+          StateDirectory = "blixard/vms/.volumes";
+          StateDirectoryMode = "0700";
+          # A view can hide this directory only if it exists.
+          RuntimeDirectory = "blixard-shares";
+          RuntimeDirectoryPreserve = "yes";
+          PrivateIPC = true;
+          ReadWritePaths = [
+            "-/run/blixard/vms"
+            "-${cfg.settings.node.data_dir}/vms"
+          ];
+          # The launcher needs these to create taps and chown the working directory, before it drops privileges and
+          # executes the runner.
+          CapabilityBoundingSet = [
+            "CAP_CHOWN"
+            "CAP_NET_ADMIN"
+            "CAP_SETGID"
+            "CAP_SETUID"
+          ];
+          DevicePolicy = "closed";
+          DeviceAllow = [
+            "/dev/kvm rw"
+            "/dev/net/tun rw"
+            "/dev/vhost-net rw"
+            "/dev/vhost-vsock rw"
+          ];
+          # No MemoryDenyWriteExecute, because QEMU without KVM uses a JIT. Hypervisors sandbox themselves.
+          SystemCallFilter = [
+            "@system-service"
+            "~@resources"
+            "seccomp"
+          ]
+          ++ pinning;
+        };
     };
 in
 {
@@ -484,39 +482,45 @@ in
         ];
         # A task has the same programs as a login shell.
         path = [ "/run/current-system/sw" ];
-        serviceConfig = confined // {
-          Type = "exec";
-          Slice = "blixard-tasks.slice";
-          ExecStart = "${blixard} gate task %i";
-          ExecStopPost = "${blixard} gate clean-task %i";
-          # A task reaches the journal only through its output, so it can choose neither a priority nor a name.
-          SyslogIdentifier = "%i";
-          SyslogLevelPrefix = false;
-          InaccessiblePaths = [ "-/run/systemd/journal" ];
-          Restart = "no";
-          TimeoutStopSec = "30s";
-          UMask = "0077";
-          StateDirectory = "blixard/tasks";
-          StateDirectoryMode = "0711";
-          ReadWritePaths = [
-            "-/run/blixard/tasks"
-          ]
-          ++ optional (
-            cfg.settings.node.data_dir != "/var/lib/blixard"
-          ) "-${cfg.settings.node.data_dir}/tasks";
-          # The launcher needs these to chown the scratch directory before it drops privileges, and to remove it
-          # afterwards.
-          CapabilityBoundingSet = [
-            "CAP_CHOWN"
-            "CAP_DAC_OVERRIDE"
-            "CAP_SETGID"
-            "CAP_SETUID"
-          ];
-          # A task may be a microVM, whose hypervisor sandboxes itself.
-          DevicePolicy = "closed";
-          DeviceAllow = [ "/dev/kvm rw" ];
-          SystemCallFilter = [ "@system-service" ] ++ sandboxing;
-        };
+        serviceConfig =
+          confined
+          // buildsViews {
+            Type = "exec";
+            Slice = "blixard-tasks.slice";
+            ExecStart = "${blixard} gate task %i";
+            ExecStopPost = "${blixard} gate clean-task %i";
+            # A task reaches the journal only through its output, so it can choose neither a priority nor a name.
+            SyslogIdentifier = "%i";
+            SyslogLevelPrefix = false;
+            InaccessiblePaths = [ "-/run/systemd/journal" ];
+            Restart = "no";
+            TimeoutStopSec = "30s";
+            UMask = "0077";
+            StateDirectory = "blixard/tasks";
+            StateDirectoryMode = "0711";
+            ReadWritePaths = [
+              "-/run/blixard/tasks"
+            ]
+            ++ optional (
+              cfg.settings.node.data_dir != "/var/lib/blixard"
+            ) "-${cfg.settings.node.data_dir}/tasks";
+            # The launcher needs these to chown the scratch directory before it drops privileges, and to remove it
+            # afterwards.
+            CapabilityBoundingSet = [
+              "CAP_CHOWN"
+              "CAP_DAC_OVERRIDE"
+              "CAP_SETGID"
+              "CAP_SETUID"
+            ];
+            # A task may be a microVM, whose hypervisor sandboxes itself.
+            DevicePolicy = "closed";
+            DeviceAllow = [ "/dev/kvm rw" ];
+            PrivateIPC = true;
+            SystemCallFilter = [
+              "@system-service"
+              "seccomp"
+            ];
+          };
       };
 
     systemd.slices.blixard-fenced.description = "Blixard VMs with automatic failover";

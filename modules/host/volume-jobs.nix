@@ -67,8 +67,12 @@ let
 in
 {
   config.systemd.services = mkIf cfg.enable {
-    # Snapshots, and the cleanup after any job that was killed.
-    "blixard-volume-job@" = job "Blixard volume job %i";
+    # Snapshots, the cleanup after any job that was killed, and reseeds, which run the programs of a runner.
+    "blixard-volume-job@" =
+      let
+        unit = job "Blixard volume job %i";
+      in
+      unit // { serviceConfig = import ../lib/builds-views.nix unit.serviceConfig; };
 
     # The agent waits for this before it starts a VM with a new runner.
     "blixard-snapshot@" = recursiveUpdate (job "Snapshot of Blixard VM %i before its update") {

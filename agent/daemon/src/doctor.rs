@@ -10,12 +10,13 @@ use serde::Serialize;
 use tonic::{Code, Status};
 
 mod backups;
+mod confinement;
 mod network;
 mod relay;
 mod volumes;
 
 /// Each check's name, its message when all hosts pass, and its per-host function.
-pub const CHECKS: [(&str, &str, Check); 19] = [
+pub const CHECKS: [(&str, &str, Check); 20] = [
     ("clock", "the clocks are within a second of each other", clock),
     ("watchdog", "every fence has a watchdog device", watchdog),
     ("kvm", "every host that runs VMs can use KVM", kvm),
@@ -25,6 +26,7 @@ pub const CHECKS: [(&str, &str, Check); 19] = [
     ("antispoofing", "no tap lacks its anti-spoofing rules", network::antispoofing),
     ("networks", "all hosts have the private networks, and their tunnels work", network::private),
     ("macvtap", "no macvtap has IPv6 enabled on its host", network::macvtap),
+    ("confinement", "no hypervisor was found that can reach more than its own VM", confinement::confinement),
     ("fsync", "disk write latency is low enough", fsync),
     ("disk", "all disks have enough free space", disk),
     ("volumes", "no disk with volumes has a fault, and all data directories are persistent", volumes::volumes),

@@ -49,6 +49,12 @@ impl AccountIds {
         resolve(account, extra_group, &text("/etc/passwd")?, &text("/etc/group")?)
     }
 
+    /// Returns the account with one more group.
+    #[must_use]
+    pub fn with_group(&self, gid: u32) -> Self {
+        Self { groups: [&self.groups[..], &[gid]].concat(), ..self.clone() }
+    }
+
     /// Creates a directory owned by the account. A missing parent is created with mode 0711 and stays owned by root.
     ///
     /// # Errors
@@ -87,13 +93,16 @@ impl AccountIds {
             .map_err(|error| self.drop_error(error))
     }
 
-    /// Switches to the account's user and groups permanently.
+    /// Switches to the account's user and groups. Its capabilities are no longer effective, and no program inherits them.
+    /// They stay permitted only so that the thread can still enter a [view](crate::confinement).
     ///
     /// # Errors
     /// As for [`Self::join_groups`].
     pub fn drop_privileges(&self) -> Result<(), AccountError> {
         self.join_groups()?;
-        rustix::thread::set_thread_uid(Uid::from_raw(self.uid)).map_err(|error| self.drop_error(error))
+        rustix::thread::set_keep_capabilities(true)
+            .and_then(|()| rustix::thread::set_thread_uid(Uid::from_raw(self.uid)))
+            .map_err(|error| self.drop_error(error))
     }
 
     /// Runs `action` with the account's effective uid, on the calling thread only. Call [`Self::join_groups`] first.
@@ -107,7 +116,7 @@ impl AccountIds {
         switch(Uid::ROOT).map(|()| result).map_err(|error| self.drop_error(error))
     }
 
-    /// Runs `action` on a thread that has the account's user and groups, and no capabilities.
+    /// Runs `action` on a thread that has the account's user and groups, and no effective capabilities.
     ///
     /// # Errors
     /// [`AccountError::Drop`].

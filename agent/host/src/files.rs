@@ -4,14 +4,16 @@ pub mod fd_link;
 pub mod fd_passing;
 pub mod pinned;
 pub mod probe;
+pub mod resolve;
 pub mod space;
 
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
-use blixard_sys::if_exists;
+use blixard_sys::{if_exists, ignore_missing};
 use rustix::fs::{Mode, OFlags, open};
 use serde::{Deserialize, Serialize};
 
@@ -60,4 +62,16 @@ pub fn open_file(path: &Path, flags: OFlags) -> io::Result<fs::File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = fs::File::from(open(path, flags, Mode::RUSR | Mode::WUSR)?);
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
+}
+
+/// Atomically replaces a name that a hypervisor may control with a new file, and follows no symlink.
+///
+/// # Errors
+/// Any file system error.
+pub fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".tmp");
+    ignore_missing(fs::remove_file(&temporary))?;
+    open_file(temporary.as_ref(), OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?.write_all(contents)?;
+    fs::rename(&temporary, path)
 }

@@ -152,7 +152,8 @@ pub fn prepare_import(
     }
 
     volumes.create_area(instance, owner).map_err(ImportError::Volumes)?;
-    let workspace = Workspace { directory: &volumes.work_area(instance), progress };
+    let directory = volumes.work_area(instance);
+    let workspace = Workspace::new(&directory, progress);
     let (file, contents) = workspace.unless_cancelled(build(&workspace, request)).map_err(|source| {
         let name = if is_stdin(&request.source) { "standard input".to_owned() } else { word(&request.source) };
         ImportError::Source { name, source }

@@ -1,7 +1,7 @@
 //! The launcher (`blixard gate`), which the systemd units of instances and tasks run to start, stop and clean up.
 //!
 //! ```text
-//!   ExecStart=  gate vm NAME     file? policy? ─▶ account, directory, taps ─▶ drop root ─▶ READY=1 ─▶ exec microvm-run
+//!   ExecStart=  gate vm NAME     file? policy? ─▶ directory, taps ─▶ drop root ─▶ enter view ─▶ READY=1 ─▶ exec microvm-run
 //!               gate auto NAME   … and does the fence allow it?
 //!                                 │ no
 //!                                 ▼ exit 79, which prevents a restart of the unit
@@ -45,6 +45,7 @@ use blixard_model::types::{Exit, Failover, Generation, InstanceId, InvalidValue,
 use blixard_model::unit::{ExitRecord, Incoming, VmUnit};
 use error::RefusedStart;
 use migration::Reception;
+use ready::Notifier;
 use run::Terminal;
 
 use crate::account::{self, AccountIds};
@@ -135,7 +136,7 @@ pub fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result
 
     let has_run = last_exit.is_some_and(|last| last.exit != Exit::NotStarted);
     match begin_run(run_dir, id, &installed, incoming, has_run) {
-        Ok((terminal, start)) => Err(execute_vm(&installed, terminal, start)),
+        Ok((terminal, start, notifier)) => Err(execute_vm(&installed, terminal, start, notifier)),
         Err(error) => {
             record_not_started(&run_dir.vm_exit(id), unit.generation);
             Err(error)
@@ -173,7 +174,7 @@ fn begin_run(
     installed: &InstalledVm,
     incoming: Option<Incoming>,
     has_run: bool,
-) -> Result<(Terminal, Start), LauncherError> {
+) -> Result<(Terminal, Start, Notifier), LauncherError> {
     let unit = &installed.unit;
     if unit.failover == Failover::Automatic {
         request_fence_permission(run_dir, id, unit.generation)?;
@@ -182,8 +183,8 @@ fn begin_run(
     let runner = Runner::of(&unit.runner);
     run::begin(&run_dir.vm_run(id), unit.generation, &runner, has_run).map_err(file_error(&id))?;
     let terminal = Terminal::open(run_dir, &vm_unit(id, unit.failover), &runner);
-    let start = prepare::prepare_vm(run_dir, installed, incoming)?;
-    Ok((terminal, start))
+    let (start, notifier) = prepare::prepare_vm(run_dir, installed, incoming)?;
+    Ok((terminal, start, notifier))
 }
 
 /// Where the hypervisor's guest comes from.
@@ -211,9 +212,7 @@ fn record_not_started(path: &Path, generation: Generation) {
 }
 
 /// Execs the runner. Returns only on failure.
-fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start) -> LauncherError {
-    // A guest that arrives has sent its boot notification on its source.
-    let awaits_boot = installed.unit.notifies && matches!(start, Start::Boot(_));
+fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start, notifier: Notifier) -> LauncherError {
     let runner = Runner::of(&installed.unit.runner);
     let program = runner.run_program();
     let mut command = match start {
@@ -230,13 +229,7 @@ fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start) -> Laun
     command.current_dir(&installed.work_dir);
     terminal.attach(&mut command, &installed.unit.instance);
 
-    let notified = if awaits_boot {
-        ready::spawn_forwarder(&mut command, &installed.unit)
-    } else {
-        command.env_remove("NOTIFY_SOCKET");
-        sd_notify::notify(&[sd_notify::NotifyState::Ready])
-    };
-    if let Err(source) = notified {
+    if let Err(source) = notifier.hand_over(&mut command) {
         return LauncherError::Notify { name: installed.unit.instance.to_string(), source };
     }
     LauncherError::Execute { program: command.get_program().into(), source: command.exec() }
@@ -331,6 +324,11 @@ fn record_vm_exit(run_dir: &RunDir, id: &InstanceId, unit: &VmUnit) -> Result<()
     };
     let recorded = record_exit(&run_dir.vm_exit(id), unit.generation, unit.restart, exit);
     counted.and(recorded)
+}
+
+/// Returns the data directory that has the working directory of an instance or a task.
+fn data_dir_of(work_dir: &Path) -> &Path {
+    work_dir.ancestors().nth(2).expect("it is in a data directory")
 }
 
 fn env_var(name: &str) -> Option<String> {

@@ -2,6 +2,7 @@
 
 pub mod account;
 pub mod backup;
+pub mod confinement;
 pub mod console;
 pub mod fence;
 pub mod files;
@@ -14,6 +15,7 @@ pub mod inventory;
 pub mod launcher;
 mod memory_events;
 pub mod migration;
+pub mod neighbours;
 pub mod net;
 pub mod nix;
 mod process;

@@ -88,6 +88,10 @@ impl RunDir {
     pub fn mounts(&self) -> PathBuf {
         self.0.join("mounts")
     }
+    /// Holds the needs of all VMs of the cluster.
+    pub fn needs(&self) -> PathBuf {
+        self.path().join("needs.json")
+    }
     pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
     }
@@ -190,6 +194,9 @@ pub struct RunRecord {
     pub pid: u32,
     /// The number of earlier runs of this runner. systemd's `NRestarts` differs: it also counts refused starts.
     pub restarts: u32,
+    /// False if the launcher is of a release that did not confine its runner.
+    #[serde(default)]
+    pub is_confined: bool,
 }
 
 /// Parses the instance or task id from the name of its unit file or exit record.

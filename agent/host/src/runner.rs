@@ -6,6 +6,7 @@
 pub mod data_directories;
 pub mod declared_volumes;
 mod extensions;
+pub mod host_paths;
 mod image;
 pub mod live_update;
 mod metadata;

@@ -34,7 +34,7 @@ use crate::runner::{Runner, SHARED_STORAGE};
 use crate::shell::word;
 
 /// The directory below a mount point that has one directory for each instance. An operator creates it.
-const ROOT: &str = "blixard";
+pub(crate) const ROOT: &str = "blixard";
 
 /// What one instance uses of a shared file system. All paths are absolute.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -29,6 +29,7 @@ pub mod cleanup;
 pub mod copy;
 pub mod dedicated;
 pub mod label;
+mod links;
 pub mod lock;
 pub mod mounts;
 pub mod note;

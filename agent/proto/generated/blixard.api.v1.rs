@@ -779,6 +779,9 @@ pub struct Explained {
     /// Whether an update can be rehearsed, and why not. Only the first instance of each VM has it.
     #[prost(string, tag = "9")]
     pub rehearsal: ::prost::alloc::string::String,
+    /// What the confinement of its running hypervisor leaves open, and why, one line each.
+    #[prost(string, repeated, tag = "10")]
+    pub exposures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1301,7 +1304,7 @@ pub struct VolumeReport {
     #[prost(string, repeated, tag = "10")]
     pub listed_servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// What a host observes of a guest that has a display or a guest agent.
+/// What a host observes of a guest, if there is anything to report.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestReport {
     #[prost(string, tag = "1")]
@@ -1322,6 +1325,9 @@ pub struct GuestReport {
     /// The guest has started paused, and the relay is slow to resume it.
     #[prost(bool, tag = "7")]
     pub awaits_mirror: bool,
+    /// As in Explained.
+    #[prost(string, repeated, tag = "8")]
+    pub exposures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Suspension {
@@ -2551,6 +2557,28 @@ pub struct Examination {
     /// Absent if the agent is too old to report it.
     #[prost(message, optional, tag = "23")]
     pub storage: ::core::option::Option<HostStorage>,
+    /// Absent if the agent is too old to report it.
+    #[prost(message, optional, tag = "24")]
+    pub confinement: ::core::option::Option<HostConfinement>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HostConfinement {
+    /// What the confinement of the running hypervisors leaves open.
+    #[prost(message, repeated, tag = "1")]
+    pub gaps: ::prost::alloc::vec::Vec<Exposure>,
+    /// The links that make a start or a backup fail, because a hypervisor could have made them.
+    #[prost(message, repeated, tag = "2")]
+    pub links: ::prost::alloc::vec::Vec<Exposure>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Exposure {
+    #[prost(string, tag = "1")]
+    pub found: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub fix: ::prost::alloc::string::String,
+    /// The instances that have it. Empty for a link.
+    #[prost(string, repeated, tag = "3")]
+    pub instances: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HostStorage {

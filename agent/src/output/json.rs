@@ -456,6 +456,8 @@ struct Explained {
     live_migration: Option<String>,
     /// Whether an update can be rehearsed, and why not; null except for a VM's first instance.
     rehearsal: Option<String>,
+    /// What the confinement of its running hypervisor leaves open, and why.
+    exposures: Vec<String>,
     /// For each host, why the instance cannot run there; null if it can.
     hosts: BTreeMap<String, Option<String>>,
     /// The VM's placement rules; null if it has none.
@@ -471,6 +473,7 @@ pub fn explained(reply: proto::ExplainReply) -> String {
         floating_addresses: explained.floating,
         live_migration: some(explained.migration),
         rehearsal: some(explained.rehearsal),
+        exposures: explained.exposures,
         rules: some(explained.rules),
         ineligible: explained.ineligible,
         hosts: explained.verdicts.into_iter().map(|verdict| (verdict.node, some(verdict.obstacle))).collect(),

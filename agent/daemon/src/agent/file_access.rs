@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::state::State;
+use blixard_host::neighbours;
 use blixard_host::requirements::{self, access};
 use blixard_host::run_dir::{Account, RunDir};
 use blixard_model::types::{Need, NodeId};
+use blixard_sys::error_chain;
 use tokio::sync::watch;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,12 +34,21 @@ fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
     info.map(|info| info.capabilities.clone()).unwrap_or_default()
 }
 
-/// Checks the files periodically and whenever the set of needed files changes. Returns when the node stops.
+/// Checks the files periodically and whenever the needs change, and publishes those for the launchers. Returns when the node stops.
 pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results: watch::Sender<Readable>) {
     let mut changes = handle.changes();
     let mut is_failing = false;
+    let mut published = BTreeSet::new();
 
-    while let Ok(paths) = handle.read(|state, _| needed_files(state)) {
+    while let Ok(needs) = handle.read(|state, _| state.needs().clone()) {
+        if needs != published {
+            match neighbours::publish_needs(&RunDir::new(&run_dir), &needs) {
+                Ok(()) => published.clone_from(&needs),
+                Err(error) => tracing::warn!(error = error_chain(&error), "cannot publish the secrets that views hide"),
+            }
+        }
+
+        let paths: BTreeSet<_> = needs.iter().filter(|need| access::path_of(need).is_some()).cloned().collect();
         if !paths.is_empty() {
             let run_dir = run_dir.clone();
             let account = account.clone();
@@ -58,21 +69,15 @@ pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results
             is_failing = checked.is_err();
         }
 
-        let other_files = async {
-            while changes.changed().await.is_ok()
-                && handle.read(|state, _| needed_files(state) == paths).unwrap_or(false)
-            {}
+        let other_needs = async {
+            while changes.changed().await.is_ok() && handle.read(|state, _| *state.needs() == needs).unwrap_or(false) {}
         };
         tokio::select! {
-            () = other_files => {}
+            () = other_needs => {}
             () = tokio::time::sleep(CHECK_INTERVAL), if !paths.is_empty() => {}
         }
         if changes.has_changed().is_err() {
             return;
         }
     }
-}
-
-fn needed_files(state: &State) -> BTreeSet<Need> {
-    state.needs().iter().filter(|need| access::path_of(need).is_some()).cloned().collect()
 }

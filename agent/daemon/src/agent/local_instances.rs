@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use blixard_host::confinement;
 use blixard_host::guest::display;
 use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::inventory::devices::{self, Bridge};
@@ -27,6 +28,9 @@ use crate::config::{Backups, Config};
 use crate::reconciler::lease;
 use crate::usage::History;
 use crate::volume_jobs::JobDir;
+
+/// A hypervisor can make any number of links.
+const MAX_LINKS: usize = 100;
 
 pub struct LocalInstances<U> {
     pub units: Arc<U>,
@@ -137,6 +141,24 @@ fn examine_storage(config: &Config) -> proto::HostStorage {
     }
 }
 
+/// Examines the running hypervisors, and the links in the directories of all instances.
+fn examine_confinement(config: &Config) -> proto::HostConfinement {
+    let run_dir = RunDir::new(&config.node.run_dir);
+    let gaps = confinement::instances_by_gap(&run_dir).into_iter().map(|(gap, instances)| proto::Exposure {
+        found: gap.to_string(),
+        fix: gap.remedy().to_owned(),
+        instances: instances.iter().map(ToString::to_string).collect(),
+    });
+
+    // Any access to a hanging disk may block forever.
+    let has_fault = FileSystems::read(&run_dir).has_fault();
+    let links = if has_fault { Vec::new() } else { VolumeDir::new(&config.node.data_dir).untrusted_links(&run_dir) };
+    let links = links.iter().take(MAX_LINKS);
+    let links =
+        links.map(|link| proto::Exposure { found: link.description(), fix: link.remedy(), instances: Vec::new() });
+    proto::HostConfinement { gaps: gaps.collect(), links: links.collect() }
+}
+
 /// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.
 fn examine(config: &Config, needed: Vec<String>, watchdog_timeout_seconds: u32) -> Result<proto::Examination, String> {
     let classes = Path::new(devices::CLASSES);
@@ -166,6 +188,7 @@ fn examine(config: &Config, needed: Vec<String>, watchdog_timeout_seconds: u32) 
         fsync_fault: writes.err().map(|error| error.to_string()).unwrap_or_default(),
         network: Some(network),
         storage: Some(examine_storage(config)),
+        confinement: Some(examine_confinement(config)),
         disk_bytes: usage.disk_bytes,
         free_disk_bytes: usage.free_disk_bytes,
         ..proto::Examination::default()

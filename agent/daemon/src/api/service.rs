@@ -108,6 +108,7 @@ impl proto::api_server::Api for Service {
         explain_unreachable(self, &mut instances)?;
         let shown = instances.iter_mut().filter_map(|explained| explained.instance.as_mut());
         host_reports::show_guests(&self.host_reports.borrow(), shown, &mut Vec::new());
+        host_reports::explain_exposures(&self.host_reports.borrow(), &mut instances);
 
         let scope = VmScope::current();
         instances.retain(|explained| explained.instance.as_ref().is_some_and(|instance| scope.has_vm(&instance.vm)));

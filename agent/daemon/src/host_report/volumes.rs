@@ -22,6 +22,7 @@ mod context;
 pub(crate) mod copies;
 mod declared;
 mod disks;
+mod exposures;
 mod guests;
 mod images;
 mod runs;
@@ -114,6 +115,7 @@ impl Gatherer {
         let mut guests = self.guests.update(&context.running, &self.volumes, &self.run_dir);
         let runs = runs::find(&self.handle, &self.run_dir);
         runs::report(&runs, &mut guests);
+        exposures::report(&self.run_dir, &context.running, &mut guests);
 
         let is_complete = self.inspect_disk(context).await && faults.is_readable();
 

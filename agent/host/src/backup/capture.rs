@@ -21,11 +21,15 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use blixard_model::types::InstanceId;
+
 use super::error::OperationError;
 use super::guest::{GuestControl, RunState};
+use crate::confinement::links::LinkPolicy;
 use crate::files::anonymous_file;
 use crate::files::pinned::Pinned;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::volumes::VolumeDir;
 use crate::volumes::copy::{Disk, FileDisk, copy, reflink, supports_reflinks};
 use crate::volumes::progress::{Progress, Step};
 use bitmaps::Tracking;
@@ -57,30 +61,39 @@ pub struct Capture<'a> {
     pub warnings: Vec<String>,
 }
 
-/// Opens the images in an instance's directory. A symlink is opened as the VM user, because a hypervisor could otherwise
-/// obtain any file of the host through a backup.
+/// Opens images in an instance's directory.
 ///
 /// # Errors
-/// `Read`, `ForeignLink`, `Account`.
+/// `Read`, `Link`, `ForeignLink`, `Account`.
 pub fn open_images(
-    directory: &Path,
+    volumes: &VolumeDir,
+    instance: &InstanceId,
     images: &BTreeSet<String>,
     guest: &dyn GuestControl,
 ) -> Result<BTreeMap<String, File>, OperationError> {
-    let open = |image: &String| {
-        let path = directory.join(image);
+    let mut files = BTreeMap::new();
+    for image in images {
+        let path = volumes.path(&instance.to_string()).join(image);
         let pinned = Pinned::open(&path).map_err(OperationError::reading(&path))?;
-        let opened = if pinned.metadata.is_file() {
-            File::open(pinned.path())
+        let file = if pinned.metadata.is_file() {
+            File::open(pinned.path()).map_err(OperationError::reading(&path))?
         } else {
-            guest.account()?.run_as(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path))?
+            let account = guest.account()?;
+            let policy = volumes.link_policy(instance, account.uid);
+            account.run_as(|| open_linked(&path, &policy, volumes))??
         };
-        match opened {
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(OperationError::ForeignLink(path)),
-            opened => Ok((image.clone(), opened.map_err(OperationError::reading(path))?)),
-        }
-    };
-    images.iter().map(open).collect()
+        files.insert(image.clone(), file);
+    }
+    Ok(files)
+}
+
+/// Opens what a link leads to. Runs as the VM user, whom a restore would otherwise give any file of the host.
+fn open_linked(link: &Path, policy: &LinkPolicy, volumes: &VolumeDir) -> Result<File, OperationError> {
+    let target = policy.resolve_outside(link, volumes.root())?;
+    match target.and_then(|target| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(target.path())) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(OperationError::ForeignLink(link.into())),
+        opened => opened.map_err(OperationError::reading(link)),
+    }
 }
 
 impl<'a> Capture<'a> {

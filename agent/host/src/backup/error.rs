@@ -57,6 +57,8 @@ pub enum OperationError {
     Running { instance: InstanceId, state: String },
     #[error("{} is a link to a file that the VM user cannot read\nhint: remove the link, or chown its target", .0.display())]
     ForeignLink(PathBuf),
+    #[error(transparent)]
+    Link(#[from] crate::confinement::links::LinkError),
     #[error(
         "{name} is damaged: {reason}\nhint: select an older one; if all are damaged, see \"Salvage a damaged backup\" in \
          the manual"

@@ -12,6 +12,7 @@ use super::error::OperationError;
 use super::guest::{GuestControl, RunState};
 use super::left_out;
 use super::targets::Store;
+use crate::confinement::links::LinkError;
 use crate::volumes::VolumeDir;
 use crate::volumes::backup_history::{BackupHistory, TargetKind};
 use crate::volumes::copy::FileDisk;
@@ -90,6 +91,11 @@ impl Operation<'_> {
     ) -> Result<Made, OperationError> {
         let note = self.update_note(|_| {})?;
         let directory = self.volumes.path(&self.instance.to_string());
+        // Such a link may have replaced a volume, which must not be left out. The VM user matters only in other directories.
+        if let Some(link) = self.volumes.link_policy(self.instance, 0).untrusted_in_directory().into_iter().next() {
+            return Err(LinkError::Untrusted(link).into());
+        }
+
         let Some(mut images) = self.volumes.disks(self.instance)? else {
             return Err(OperationError::Read { path: directory, source: io::ErrorKind::PermissionDenied.into() });
         };
@@ -100,7 +106,7 @@ impl Operation<'_> {
         };
         let mut warnings = left_out::warnings(&directory, &note, &images, excluded);
 
-        let files = open_images(&directory, &images, self.guest)?;
+        let files = open_images(self.volumes, self.instance, &images, self.guest)?;
         store.ensure_space(&files.values().collect::<Vec<_>>())?;
         let allocated = files.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum();
 

@@ -212,7 +212,13 @@ mod tests {
     fn watch(dir: &Path, hypervisor: &str, now: Instant) -> GuestMonitor {
         let files = RunDir::new(dir).vm_run(&"web-0".parse().unwrap());
         run_dir::write_bytes(&dir.join("share/microvm/hypervisor"), hypervisor.as_bytes()).unwrap();
-        let run = RunRecord { generation: Generation(1), runner: dir.into(), pid: std::process::id(), restarts: 0 };
+        let run = RunRecord {
+            generation: Generation(1),
+            runner: dir.into(),
+            pid: std::process::id(),
+            restarts: 0,
+            is_confined: true,
+        };
         run_dir::write(&files.run(), &run).unwrap();
         GuestMonitor::open("blixard-vm@web-0.service", files, now).unwrap()
     }

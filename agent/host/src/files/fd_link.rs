@@ -45,7 +45,11 @@ pub fn create_in_memory(link: &Path, contents: &[u8]) -> io::Result<()> {
 }
 
 pub fn is_link(path: &Path) -> bool {
-    fs::read_link(path).is_ok_and(|target| target.starts_with(DIRECTORY))
+    fs::read_link(path).is_ok_and(|target| is_target(&target))
+}
+
+pub fn is_target(target: &Path) -> bool {
+    target.parent() == Some(Path::new(DIRECTORY))
 }
 
 /// Removes the links that earlier runs have left in a working directory.

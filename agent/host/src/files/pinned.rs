@@ -1,15 +1,20 @@
 //! Access to the entries of a VM's directory, whose hypervisor can replace any of them with a symlink at any time.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
+use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{Mode, OFlags, open};
+use rustix::fs::{Mode, OFlags, open, openat, readlinkat};
+use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
+
+const FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// A directory entry that stays the same between its check and its use.
 pub struct Pinned {
@@ -24,8 +29,27 @@ impl Pinned {
     /// # Errors
     /// Returns any file system error.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let descriptor = File::from(open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+        let descriptor = File::from(open(path, FLAGS, Mode::empty())?);
         Ok(Self { metadata: descriptor.metadata()?, descriptor })
+    }
+
+    /// Pins an entry of this directory.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub fn open_entry(&self, name: &OsStr) -> io::Result<Self> {
+        // Only a request for a directory triggers an automount.
+        let descriptor = File::from(match openat(self, name, FLAGS | OFlags::DIRECTORY, Mode::empty()) {
+            Err(Errno::NOTDIR) => openat(self, name, FLAGS, Mode::empty())?,
+            opened => opened?,
+        });
+        Ok(Self { metadata: descriptor.metadata()?, descriptor })
+    }
+
+    /// # Errors
+    /// The entry is no symlink.
+    pub fn link_target(&self) -> io::Result<PathBuf> {
+        Ok(OsString::from_vec(readlinkat(self, "", Vec::new())?.into_bytes()).into())
     }
 
     /// Pins the socket `name`, and follows no symlink below `directory`.
@@ -58,6 +82,12 @@ impl Pinned {
     /// Returns a path to the entry, which is valid while this value exists. It always fits into a socket address.
     pub fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.descriptor.as_raw_fd()).into()
+    }
+}
+
+impl AsFd for Pinned {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.descriptor.as_fd()
     }
 }
 

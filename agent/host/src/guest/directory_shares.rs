@@ -1,8 +1,8 @@
 //! Read-only virtiofs shares of host directories, which any host that has the directory serves to a VM.
 //!
 //! The runner brings a virtiofsd command for each share. `blixard-directories@INSTANCE.service` runs them as the VM
-//! user (see `modules/host/directory-shares.nix`), so a runner gains nothing that it could not already read. The guest
-//! must see less than that user does: virtiofsd resolves all names with `openat2` and `RESOLVE_IN_ROOT`.
+//! user (see `modules/host/directory-shares.nix`), each in a view of its directory. The guest must see less than that
+//! view has: virtiofsd resolves all names with `openat2` and `RESOLVE_IN_ROOT`.
 //!
 //! The service is separate from the VM's unit because virtiofsd's memory grows with the number of files that the guest
 //! has seen.
@@ -19,6 +19,7 @@ use rustix::fs::{Access, CWD, Mode, OFlags, ResolveFlags};
 use rustix::process::WaitOptions;
 
 use super::share_units::{ShareUnits, ShareUnitsError};
+use crate::confinement::Confinement;
 use crate::run_dir::RunDir;
 use crate::runner::{Runner, Share};
 use crate::shell::word;
@@ -98,13 +99,23 @@ pub fn serve(runner: &Runner) -> Result<(), DirectoryShareError> {
     rustix::fs::openat2(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty())
         .map_err(|error| DirectoryShareError::Unconfined(error.into()))?;
     for (share, daemon) in from_runner(runner) {
-        let spawn = |socket| Command::new(daemon).env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(socket)).spawn();
-        let started = UnixListener::bind(&share.socket).and_then(spawn);
+        let started = std::thread::scope(|scope| scope.spawn(|| spawn_confined(&share, &daemon)).join());
+        let started = started.expect("a panic aborts the process");
         started.map_err(|source| DirectoryShareError::Start { path: share.source, source })?;
     }
     sd_notify::notify(&[sd_notify::NotifyState::Ready]).map_err(DirectoryShareError::Wait)?;
     // systemd then stops the other daemons, and kills the VM if it is still running.
     rustix::process::wait(WaitOptions::empty()).map(drop).map_err(|error| DirectoryShareError::Wait(error.into()))
+}
+
+/// Starts the daemon of a share in a view of its directory. The calling thread stays in that view.
+fn spawn_confined(share: &Share, daemon: &Path) -> io::Result<()> {
+    let socket = UnixListener::bind(&share.socket)?;
+    let mut view = Confinement::of_system(rustix::process::getuid().as_raw());
+    view.show(&share.source);
+    view.follow_links().map_err(io::Error::other)?;
+    view.enter()?;
+    Command::new(daemon).env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(socket)).spawn().map(drop)
 }
 
 #[cfg(test)]

@@ -3,11 +3,12 @@
 //! The public key is a file in the working directory, which the runner passes to the guest as a disk. Only root can
 //! read the private key. A runner that does not mention the file has a guest without login support, and gets no key.
 
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use blixard_model::types::InstanceId;
 
+use crate::files::replace_file;
 use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};
 use crate::runner::{LOGIN_KEY_FILE, Runner};
@@ -38,5 +39,5 @@ pub fn install(work_dir: &Path, public: io::Result<Option<String>>) -> io::Resul
     // Pad with empty lines, which SSH ignores.
     let mut disk = public.into_bytes();
     disk.resize(DISK_BYTES, b'\n');
-    fs::write(work_dir.join(LOGIN_KEY_FILE), disk)
+    replace_file(&work_dir.join(LOGIN_KEY_FILE), &disk)
 }

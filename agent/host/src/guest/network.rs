@@ -1,12 +1,12 @@
 //! Access to a guest over the host's network: address discovery, TCP connections and traffic counters.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use blixard_model::types::InstanceId;
+use blixard_model::types::{CheckMethod, HealthCheck, InstanceId};
 use blixard_model::unit::{GuestAccess, VmUnit};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::TcpStream;
@@ -41,6 +41,11 @@ pub enum ConnectError {
          hint: add such an interface, set `microvm.vsock.cid`, or use `blixard console {instance}`"
     )]
     NoTap { instance: InstanceId },
+    #[error(
+        "cannot connect to port {port} of {instance}: {ip} is not the guest's own address, and does not forward that port\n\
+         hint: use a `host.port` of its microvm.forwardPorts, or put the VM on a private network"
+    )]
+    NotForwarded { instance: InstanceId, ip: IpAddr, port: u16 },
     #[error("cannot connect to {instance} at {at}")]
     NoPort { instance: InstanceId, at: SocketAddr, source: io::Error },
 }
@@ -89,12 +94,54 @@ pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, ConnectError
     for address in &mut addresses {
         address.set_port(port);
     }
+
     let instance = vm.instance.clone();
+    // A user who may reach only this VM must not reach the other ports of a host.
+    if let Some(first) = addresses.first().map(SocketAddr::ip)
+        && !is_forwarded(vm, port)
+    {
+        let has_own_address = has_own_address(&Runner::of(&vm.runner));
+        addresses.retain(|address| has_own_address && !is_of_this_host(*address));
+        if addresses.is_empty() {
+            return Err(ConnectError::NotForwarded { instance, ip: first, port });
+        }
+    }
+
     match connect_any(addresses).await {
         Some((_, Ok(connected))) => Ok(Box::new(connected)),
         Some((at, Err(source))) => Err(ConnectError::NoPort { instance, at, source }),
         None if guests::taps(vm).names().is_empty() => Err(ConnectError::NoTap { instance }),
         None => Err(ConnectError::NoAddress { instance }),
+    }
+}
+
+/// Returns whether the VM's declaration says that `port` leads to the guest.
+fn is_forwarded(vm: &VmUnit, port: u16) -> bool {
+    let is_checked = |check: &HealthCheck| {
+        check.ip.is_some() && matches!(check.method, CheckMethod::Tcp(own) | CheckMethod::Http(own, _) if own == port)
+    };
+    [&vm.ready, &vm.live].into_iter().flatten().any(is_checked)
+        || Runner::of(&vm.runner).script().forwarded_ports().contains(&port)
+}
+
+/// Returns false if the guest has only user networking, so that any address at which it is found is a host's.
+fn has_own_address(runner: &Runner) -> bool {
+    let interfaces = [runner.tap_names(), runner.macvtap_lines()];
+    !runner.script().has_own_network() || interfaces.iter().flatten().any(|list| !list.trim().is_empty())
+}
+
+/// Asks the kernel's routing table, and sends nothing.
+fn is_of_this_host(address: SocketAddr) -> bool {
+    let source_for = |bound: IpAddr, destination: SocketAddr| {
+        let socket = UdpSocket::bind((bound, 0))?;
+        socket.connect(destination)?;
+        socket.local_addr()
+    };
+    match address.ip().to_canonical() {
+        ip if ip.is_loopback() || ip.is_unspecified() => true,
+        // With `ip_nonlocal_bind`, any address can be bound, but only a local one is a valid source.
+        ip @ IpAddr::V4(_) => source_for(ip, (ip, address.port()).into()).is_ok(),
+        ip @ IpAddr::V6(_) => source_for(Ipv6Addr::UNSPECIFIED.into(), address).is_ok_and(|source| source.ip() == ip),
     }
 }
 

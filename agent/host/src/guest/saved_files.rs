@@ -1,23 +1,25 @@
 //! Small files that a guest saves. The guest writes them to a dedicated disk in the VM's working directory, and the
 //! agent uploads them to the cluster. `modules/guest/saved-files.sh` describes the disk format.
 
-use std::fs::{self, File, Permissions};
-use std::io::Read as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs::{File, Permissions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::Path;
 
 use blixard_model::command::{MAX_SAVED_BYTES, SavedFiles};
 use blixard_model::types::{Generation, Hash};
+use blixard_sys::ignore_missing;
 use rustix::fs::OFlags;
 
-use crate::files::open_file;
-use crate::run_dir::{self, FileError};
+use crate::files::{open_file, replace_file};
+use crate::run_dir::FileError;
 use crate::runner::Runner;
 
 /// The disk's file name. It cannot collide with a volume, because volume names do not start with a dot.
 pub const DISK: &str = ".saved-files";
 /// The file next to the disk that holds the generation of the placement that the disk was created for.
 const GENERATION_FILE: &str = ".saved-files.generation";
+const MAX_GENERATION_BYTES: u64 = 20;
 const MAGIC: &str = "blixard-files";
 const HEADER_BYTES: usize = 4096;
 
@@ -73,19 +75,41 @@ pub fn install(
     }
     let disk = work_dir.join(DISK);
     let generation = work_dir.join(GENERATION_FILE);
-    let before = fs::read_to_string(&generation).ok().and_then(|text| text.parse().ok()).map(Generation);
+    let before = read_generation(&generation);
     // A deleted and recreated VM may also have the next generation, but the cluster has no files for it.
     let is_next = |before: Generation| before.0 + 1 == current_generation.0 || successor == Some(current_generation);
     let follows = before.is_some_and(is_next) && cluster_copy.is_some();
     let saved = cluster_copy.unwrap_or_default();
     let is_newer = || read(&disk, saved.number).is_some_and(|newer| newer.refused_bytes == 0);
     if !((before == Some(current_generation) || follows) && is_newer()) {
-        run_dir::write_bytes(&disk, &image(&saved))?;
-        // The agent is in the VM user's group.
-        let opened = fs::set_permissions(&disk, Permissions::from_mode(0o640));
-        opened.map_err(|source| FileError::Write { path: disk, source })?;
+        write(&disk, &image(&saved))?;
     }
-    run_dir::write_bytes(&generation, current_generation.to_string().as_bytes())
+    write(&generation, current_generation.to_string().as_bytes())
+}
+
+/// Lets the group `reader` read the disk, if there is one. Runs as the VM user, who must be in that group.
+///
+/// The VM's own group will not do: it is `kvm` by default, which has other members.
+///
+/// # Errors
+/// [`FileError::Write`].
+pub fn share_with(work_dir: &Path, reader: u32) -> Result<(), FileError> {
+    let path = work_dir.join(DISK);
+    let share = || {
+        let disk = open_file(&path, OFlags::RDONLY)?;
+        fchown(&disk, None, Some(reader))?;
+        disk.set_permissions(Permissions::from_mode(0o640))
+    };
+    ignore_missing(share()).map_err(|source| FileError::Write { path, source })
+}
+
+fn read_generation(path: &Path) -> Option<Generation> {
+    let file = open_file(path, OFlags::RDONLY).ok()?;
+    io::read_to_string(file.take(MAX_GENERATION_BYTES)).ok()?.parse().ok().map(Generation)
+}
+
+fn write(path: &Path, contents: &[u8]) -> Result<(), FileError> {
+    replace_file(path, contents).map_err(|source| FileError::Write { path: path.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -93,6 +117,8 @@ mod script_tests;
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn saved(number: u64, text: &str) -> SavedFiles {
@@ -154,6 +180,20 @@ mod tests {
                 .unwrap();
             assert_eq!(read(&dir.join(DISK), 0), Some(expected));
         }
+    }
+
+    #[test]
+    fn no_file_is_written_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::create_dir(at("bin")).and_then(|()| fs::write(at("bin/blixard-saved-files"), "")).unwrap();
+        fs::write(at("volume"), "rows").unwrap();
+        for name in [DISK, GENERATION_FILE] {
+            std::os::unix::fs::symlink("volume", at(name)).unwrap();
+            std::os::unix::fs::symlink("volume", at(&format!("{name}.tmp"))).unwrap();
+        }
+        assert_eq!(started(dir.path(), 1, Some(saved(1, "one"))), Some(saved(1, "one")));
+        assert_eq!(fs::read_to_string(at("volume")).unwrap(), "rows");
     }
 
     #[test]

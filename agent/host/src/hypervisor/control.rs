@@ -1,6 +1,7 @@
 //! The control socket of a running hypervisor, for requests that runners have no script for.
 //!
 //! The socket is found on the hypervisor's command line, so any runner works unchanged. Only the VM user may connect.
+//! A hypervisor can rewrite its command line, so a socket outside its directory must be served from within its unit.
 
 use std::fs;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -12,12 +13,14 @@ use std::time::Duration;
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
+use crate::confinement::{Signals, run_beside};
 use crate::fence::processes_of;
 use crate::files::pinned::Pinned;
 use crate::hypervisor::qmp::Monitor;
 use crate::process::output_within;
 use crate::run_dir::InstalledVm;
 use crate::runner::Runner;
+use crate::shell::word;
 
 /// Timeout for QEMU to accept a shutdown request. The caller repeats the request.
 const POWERDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,6 +33,9 @@ const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 pub struct ControlSocket {
     protocol: Protocol,
     socket: PathBuf,
+    /// The process that names the socket.
+    pid: Pid,
+    is_in_work_dir: bool,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -39,7 +45,7 @@ enum Protocol {
     CloudHypervisor,
     Firecracker,
     /// crosvm's protocol is private, so the running executable is used as the client.
-    Crosvm(PathBuf),
+    Crosvm,
 }
 
 impl ControlSocket {
@@ -52,24 +58,24 @@ impl ControlSocket {
     /// Returns the control socket that one of these processes serves, if any does.
     pub fn find(processes: &[Pid], hypervisor: &str, work_dir: &Path) -> Option<Self> {
         processes.iter().find_map(|pid| {
-            let process = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
-            let line = fs::read(process.join("cmdline")).ok()?;
+            let line = fs::read(process_file(*pid, "cmdline")).ok()?;
             let line = String::from_utf8_lossy(&line);
-            Self::parse(hypervisor, &line.split('\0').collect::<Vec<_>>(), &process, work_dir)
+            Self::parse(hypervisor, &line.split('\0').collect::<Vec<_>>(), *pid, work_dir)
         })
     }
 
-    fn parse(hypervisor: &str, arguments: &[&str], process: &Path, work_dir: &Path) -> Option<Self> {
+    fn parse(hypervisor: &str, arguments: &[&str], pid: Pid, work_dir: &Path) -> Option<Self> {
         let value = |flag: &str| arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
         let (protocol, socket) = match hypervisor {
             "qemu" | "stratovirt" => (Protocol::Qmp, value("-qmp")?.strip_prefix("unix:")?),
             "cloud-hypervisor" => (Protocol::CloudHypervisor, value("--api-socket")?),
             "firecracker" => (Protocol::Firecracker, value("--api-sock")?),
-            "crosvm" => (Protocol::Crosvm(process.join("exe")), value("-s")?),
+            "crosvm" => (Protocol::Crosvm, value("-s")?),
             _ => return None,
         };
         let socket = socket.split(',').next()?;
-        Some(Self { protocol, socket: work_dir.join(socket.strip_prefix("path=").unwrap_or(socket)) })
+        let socket = work_dir.join(socket.strip_prefix("path=").unwrap_or(socket));
+        Some(Self { protocol, is_in_work_dir: socket.parent() == Some(work_dir), socket, pid })
     }
 
     /// Presses QEMU's ACPI power button. Its runners send Ctrl-Alt-Del, which only the `microvm` machine receives.
@@ -97,11 +103,12 @@ impl ControlSocket {
             Protocol::Firecracker => {
                 self.http("PATCH /vm", &json!({ "state": choose("Paused", "Resumed") }).to_string()).map(drop)
             }
-            Protocol::Crosvm(program) => {
+            Protocol::Crosvm => {
                 let (directory, name) = self.split();
-                let mut command = Command::new(program);
+                let mut command = Command::new(fs::read_link(process_file(self.pid, "exe"))?);
                 command.args([choose("suspend", "resume"), name]).current_dir(directory).stdin(Stdio::null());
-                let status = output_within(&mut command, PAUSE_TIMEOUT)?.status;
+                let run = || output_within(&mut command, PAUSE_TIMEOUT);
+                let status = run_beside(self.pid, Signals::Confined, run)??.status;
                 status.success().then_some(()).ok_or_else(|| io::Error::other(format!("crosvm failed: {status}")))
             }
         }
@@ -115,8 +122,17 @@ impl ControlSocket {
     fn connect(&self, timeout: Duration) -> io::Result<UnixStream> {
         let (directory, name) = self.split();
         let stream = Pinned::socket(directory, Path::new(name))?.connect(timeout)?;
+        if !self.is_in_work_dir && !self.is_own_server(&stream)? {
+            return Err(io::Error::other(format!("{} is served by another unit", word(&self.socket))));
+        }
         stream.set_read_timeout(Some(timeout))?;
         Ok(stream)
+    }
+
+    fn is_own_server(&self, stream: &UnixStream) -> io::Result<bool> {
+        let server = rustix::net::sockopt::socket_peercred(stream)?.pid;
+        let own = fs::read(process_file(self.pid, "cgroup"))?;
+        Ok(fs::read(process_file(server, "cgroup")).is_ok_and(|cgroup| cgroup == own))
     }
 
     /// Connects to QEMU's monitor. Other clients wait until the connection is dropped.
@@ -152,6 +168,10 @@ impl ControlSocket {
     }
 }
 
+fn process_file(pid: Pid, name: &str) -> String {
+    format!("/proc/{}/{name}", pid.as_raw_nonzero())
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixListener;
@@ -160,7 +180,7 @@ mod tests {
     use super::*;
 
     fn parse(hypervisor: &str, line: &str, work_dir: &Path) -> Option<ControlSocket> {
-        ControlSocket::parse(hypervisor, &line.split(' ').collect::<Vec<_>>(), Path::new("/proc/7"), work_dir)
+        ControlSocket::parse(hypervisor, &line.split(' ').collect::<Vec<_>>(), rustix::process::getpid(), work_dir)
     }
 
     #[test]

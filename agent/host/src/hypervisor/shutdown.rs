@@ -15,6 +15,7 @@ use rustix::process::{
 
 use super::ControlSocket;
 use super::guest_agent::GuestAgent;
+use crate::confinement::{Signals, run_beside};
 use crate::process::wait;
 use crate::runner::Runner;
 
@@ -71,7 +72,8 @@ impl Hypervisor<'_> {
     }
 }
 
-/// Starts the runner's `microvm-shutdown` in its own process group. Returns `None` if the runner has no such script.
+/// Starts the runner's `microvm-shutdown` in the hypervisor's view and its own process group. Returns `None` if the runner
+/// has no such script, or that view is gone.
 fn spawn_script(program: &Path, work_dir: &Path, main: Pid) -> Result<Option<Child>, ShutdownError> {
     if !program.exists() {
         return Ok(None);
@@ -80,7 +82,15 @@ fn spawn_script(program: &Path, work_dir: &Path, main: Pid) -> Result<Option<Chi
     let mut command = Command::new(program);
     command.current_dir(work_dir).env("MAINPID", main.as_raw_nonzero().to_string());
     command.env_remove("NOTIFY_SOCKET").process_group(0);
-    command.spawn().map(Some).map_err(|source| ShutdownError::Execute { program: program.to_owned(), source })
+    match run_beside(main, Signals::Open, || command.spawn()) {
+        Ok(spawned) => {
+            spawned.map(Some).map_err(|source| ShutdownError::Execute { program: program.to_owned(), source })
+        }
+        Err(error) => {
+            eprintln!("blixard: cannot run microvm-shutdown in the view of its hypervisor: {error}");
+            Ok(None)
+        }
+    }
 }
 
 /// A shutdown through qemu-guest-agent, which also works if the guest is frozen or ignores its power button.

@@ -11,9 +11,8 @@ use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -28,6 +27,7 @@ use super::fields::{has, le, read_at};
 use super::program::{memory_file, path_of};
 use super::workspace::Workspace;
 use crate::account::{AccountError, AccountIds};
+use crate::confinement::Confinement;
 use crate::files::{anonymous_file, fd_passing};
 use crate::runner::Runner;
 use crate::runner::declared_volumes::DeclaredVolume;
@@ -38,6 +38,8 @@ use crate::volumes::progress::{Cancelled, Progress};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How much of the child's error message is kept.
 const MAX_MESSAGE_BYTES: usize = 2048;
+/// More than unpacking needs: one for each layer of compression, conversion and copy, and for each test of cloning.
+const MAX_WORK_FILES: usize = 12;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
@@ -149,7 +151,8 @@ impl Seeder<'_> {
         let failed = |source| SeedError::Create { image: image.to_owned(), source };
         let (own_end, child_end) = UnixStream::pair().map_err(failed)?;
         let messages = memory_file().map_err(failed)?;
-        let mut child = self.spawn_child(source, child_end, &messages).map_err(failed)?;
+        let supply = self.owner.run_as(|| supply_files(self.directory))?.map_err(failed)?;
+        let mut child = self.spawn_child(source, child_end, supply, &messages).map_err(failed)?;
 
         let status = loop {
             if let Some(status) = child.try_wait().map_err(failed)? {
@@ -174,14 +177,18 @@ impl Seeder<'_> {
         self.receive_file(&own_end).map_err(failed)
     }
 
-    /// Starts [`serve`] as the VM user, with `socket` as its standard input and `messages` as its standard error.
-    fn spawn_child(&self, source: &Path, socket: UnixStream, messages: &File) -> io::Result<Child> {
+    /// Starts [`serve`] in a view of the source and the directory. The other arguments become its standard streams.
+    fn spawn_child(&self, source: &Path, socket: UnixStream, supply: OwnedFd, messages: &File) -> io::Result<Child> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["gate", "seed", "--"]).arg(source).current_dir(self.directory);
         command.env_clear().env("PATH", self.runner.seed_programs().unwrap_or_default());
-        command.uid(self.owner.uid).gid(self.owner.gid);
-        command.stdin(OwnedFd::from(socket)).stdout(Stdio::null()).stderr(messages.try_clone()?);
-        command.spawn()
+        command.stdin(OwnedFd::from(socket)).stdout(supply).stderr(messages.try_clone()?);
+
+        let mut view = Confinement::of_system(self.owner.uid);
+        for path in [Path::new(command.get_program()), self.directory, &self.directory.join(source)] {
+            view.show(path);
+        }
+        self.owner.run_as(|| view.enter().and_then(|_| command.spawn())).map_err(io::Error::other)?
     }
 
     /// Returns the file that the child has sent. The child is untrusted, so only an unnamed file of the VM user is
@@ -199,7 +206,16 @@ impl Seeder<'_> {
     }
 }
 
-/// Runs the child process, in the instance's directory and with a socket as standard input.
+/// Returns a socket from which the child takes its files; see [`Workspace::supply`].
+fn supply_files(directory: &Path) -> io::Result<OwnedFd> {
+    let (sender, receiver) = UnixStream::pair()?;
+    for _ in 0..MAX_WORK_FILES {
+        fd_passing::send(&sender, b"+", anonymous_file(directory)?.as_fd())?;
+    }
+    Ok(receiver.into())
+}
+
+/// Runs the child process, in the instance's directory and with sockets as standard input and output.
 pub fn serve(source: &Path) -> ExitCode {
     static PROGRESS: LazyLock<Progress> = LazyLock::new(Progress::default);
     std::thread::spawn(|| {
@@ -209,18 +225,19 @@ pub fn serve(source: &Path) -> ExitCode {
     });
     // Messages name the directory.
     let directory = std::env::current_dir().unwrap_or_else(|_| ".".into());
-    let sent = unpack(source, &directory, &PROGRESS)
+    let supply = io::stdout();
+    let workspace = Workspace { supply: Some(supply.as_fd()), ..Workspace::new(&directory, &PROGRESS) };
+    let sent = unpack(source, &workspace)
         .and_then(|(file, _)| fd_passing::send(io::stdin().as_fd(), b"+", file.as_fd()).map_err(SourceError::Write));
     let Err(error) = sent else { return ExitCode::SUCCESS };
     eprintln!("{}", error_chain(&error));
     ExitCode::FAILURE
 }
 
-/// Returns the raw disk of `source`, as an unnamed file in `directory`.
-fn unpack(source: &Path, directory: &Path, progress: &Progress) -> Result<(File, Contents), SourceError> {
-    let workspace = Workspace { directory, progress };
+/// Returns the raw disk of `source`, as an unnamed file.
+fn unpack(source: &Path, workspace: &Workspace<'_>) -> Result<(File, Contents), SourceError> {
     let file = open_file(source)?;
-    let built = disk::build(&workspace, &file, false, Some(source), Selection::WholeDisk);
+    let built = disk::build(workspace, &file, false, Some(source), Selection::WholeDisk);
     workspace.unless_cancelled(built)
 }
 
@@ -242,7 +259,7 @@ pub fn check(
     directory: &Path,
     progress: &Progress,
 ) -> Result<Contents, SourceError> {
-    let (_, contents) = unpack(source, directory, progress)?;
+    let (_, contents) = unpack(source, &Workspace::new(directory, progress))?;
     let required_mib = contents.bytes.div_ceil(1 << 20);
     match size_mib {
         Some(size_mib) if size_mib < required_mib => Err(SourceError::TooLarge { size_mib, required_mib }),

@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -12,8 +13,8 @@ use rustix::io::Errno;
 
 use super::error::SourceError;
 use super::program::{Finished, Running};
-use crate::files::anonymous_file;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::files::{anonymous_file, fd_passing};
 use crate::volumes::BLOCK;
 use crate::volumes::checksum::{CHUNK_BYTES, is_zero};
 use crate::volumes::copy::{
@@ -29,12 +30,21 @@ pub struct Workspace<'a> {
     /// The parent of all volume directories.
     pub directory: &'a Path,
     pub progress: &'a Progress,
+    /// A socket with empty files to use. A file that is created in a view cannot be given a name outside it, because it is
+    /// on another mount.
+    pub supply: Option<BorrowedFd<'a>>,
 }
 
-impl Workspace<'_> {
+impl<'a> Workspace<'a> {
+    pub const fn new(directory: &'a Path, progress: &'a Progress) -> Self {
+        Self { directory, progress, supply: None }
+    }
+
     /// Creates an unnamed file.
     pub fn create_file(&self) -> Result<File, SourceError> {
-        anonymous_file(self.directory).map_err(SourceError::Write)
+        let Some(supply) = self.supply else { return anonymous_file(self.directory).map_err(SourceError::Write) };
+        let (_, file) = fd_passing::receive(supply, 1).map_err(SourceError::Write)?;
+        file.map(File::from).ok_or_else(|| SourceError::Write(io::ErrorKind::UnexpectedEof.into()))
     }
 
     pub fn ensure_room(&self, bytes: u64) -> Result<(), SourceError> {
@@ -79,7 +89,7 @@ impl Workspace<'_> {
     }
 
     /// Returns a reader of `pipe` that fails after a cancellation, or before the disk fills.
-    pub fn guard<'a>(&'a self, pipe: &'a File) -> impl Read + 'a {
+    pub fn guard(&'a self, pipe: &'a File) -> impl Read + 'a {
         GuardedPipe { workspace: *self, pipe, unchecked_bytes: CHUNK_BYTES }
     }
 

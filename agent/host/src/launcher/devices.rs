@@ -17,9 +17,14 @@ pub enum DeviceError {
 }
 
 /// Sets up the devices that the runner declares. Requires root. After a failure, [`tear_down`] cleans up.
-pub(super) fn set_up(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) -> Result<(), DeviceError> {
+pub(super) fn set_up(
+    run_dir: &RunDir,
+    installed: &InstalledVm,
+    owner: &AccountIds,
+    tap_group: Option<u32>,
+) -> Result<(), DeviceError> {
     let runner = &Runner::of(&installed.unit.runner);
-    macvtap::create(runner, owner)?;
+    macvtap::create(runner, owner, tap_group)?;
     store_share::start(run_dir, &installed.unit.instance, runner)?;
     Ok(directory_shares::start(run_dir, &installed.unit.instance, runner)?)
 }

@@ -1,21 +1,26 @@
-//! The preparation of a VM's start: first as root, then as the VM user.
+//! The preparation of a VM's start: first as root, then as the VM user, and last in the VM's view.
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::os::unix::fs::MetadataExt as _;
 use std::{fs, io};
 
 use blixard_model::command::InstancePhase;
 use blixard_model::types::InstanceId;
 use blixard_model::unit::Incoming;
 use blixard_sys::{boot_time, error_chain};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::error::{LauncherError, RefusedStart};
 use super::migration::Reception;
-use super::{Start, devices, file_error, shared_storage, workdir};
+use super::ready::Notifier;
+use super::{Start, data_dir_of, devices, file_error, shared_storage, workdir};
 use crate::account::{self, AccountError, AccountIds};
+use crate::confinement::{Confinement, Gap, GapRecord};
 use crate::files::fd_link;
 use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files, shares, socket_access};
 use crate::import::seed;
+use crate::neighbours::Neighbours;
 use crate::net::tap::{TapError, Taps};
 use crate::relay::{self, RelayError};
 use crate::run_dir::{FileError, InstalledVm, Lifetime, RunDir};
@@ -25,13 +30,16 @@ use crate::runner::script::qemu::StartMode;
 use crate::volumes::{VolumeDir, label, resize};
 use crate::{guest_monitor, net, shell};
 
+/// A VM's taps get this id plus that of its process as their group. The range is unused; see systemd's `UIDS-GIDS.md`.
+const FIRST_TAP_GROUP: u32 = 0x7000_0000;
+
 /// Performs the privileged setup, drops root, and then provides the guest's credentials, saved files, login key and
-/// volumes. A guest that is `incoming` brings its volumes along.
+/// volumes. A guest that is `incoming` brings its volumes along. The process is then confined.
 pub(super) fn prepare_vm(
     run_dir: &RunDir,
     installed: &InstalledVm,
     incoming: Option<Incoming>,
-) -> Result<Start, LauncherError> {
+) -> Result<(Start, Notifier), LauncherError> {
     let InstalledVm { unit, work_dir, .. } = installed;
     let instance = &unit.instance;
     let launch = Launch::begin(run_dir, installed)?;
@@ -44,6 +52,7 @@ pub(super) fn prepare_vm(
     if !noted_images.is_empty() {
         workdir::check_disk(installed, &launch.ids)?;
     }
+    let view = launch.plan_view(incoming.as_ref())?;
 
     // This can put the copy out of sync, so it follows the checks: if the volumes are missing or have failed, the
     // instance needs its copy.
@@ -64,18 +73,16 @@ pub(super) fn prepare_vm(
     launch.create_devices()?;
 
     // These steps are the last that run as root.
-    let saved_files = saved_files::read(&run_dir.vm_files(instance), 0);
-    let successor = run_dir.vm_successor(instance).read().map_err(file_error(instance))?;
     if let Some(storage) = &storage {
         shared_storage::admit(run_dir, unit, storage, &launch.ids, reception.is_some())?;
     }
+    launch.install_saved_files()?;
+    let gaps = GapRecord::create(run_dir, instance).map_err(file_error(instance))?;
     socket_access::grant_root_access(run_dir, &launch.runner, work_dir, &launch.ids);
     launch.become_vm_user()?;
 
     launch.check_shares()?;
     launch.install_credentials_and_cloud_init()?;
-    saved_files::install(&launch.runner, work_dir, unit.generation, successor, saved_files)
-        .map_err(file_error(instance))?;
     // The guest can run without a login key.
     if let Err(error) = login::install(work_dir, login_key) {
         eprintln!("blixard launcher: cannot install the `blixard ssh` key for {instance}: {error}");
@@ -84,11 +91,17 @@ pub(super) fn prepare_vm(
         storage.prepare(instance, work_dir).map_err(|error| launch.start_error(error))?;
     }
 
+    // A guest that arrives has sent its boot notification on its source.
+    let awaits_boot = unit.notifies && reception.is_none();
+    let notifier = Notifier::open(unit, awaits_boot)
+        .map_err(|source| LauncherError::Notify { name: instance.to_string(), source })?;
+    launch.confine(view, gaps)?;
+
     if let Some(reception) = reception {
-        return Ok(Start::Reception(reception));
+        return Ok((Start::Reception(reception), notifier));
     }
     launch.adjust_images(&noted_images);
-    Ok(Start::Boot(mode))
+    Ok((Start::Boot(mode), notifier))
 }
 
 /// A VM that is about to start, with what the steps of its preparation share.
@@ -99,22 +112,47 @@ struct Launch<'a> {
     runner: Runner,
     volumes: VolumeDir,
     ids: AccountIds,
+    /// The group among `ids` that only this VM has, unless the host denies it.
+    tap_group: Option<u32>,
 }
 
 impl<'a> Launch<'a> {
     /// Looks up the VM user, and gains access to the VM's working directory.
     fn begin(run_dir: &'a RunDir, installed: &'a InstalledVm) -> Result<Self, LauncherError> {
         let instance = &installed.unit.instance;
-        let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
+        let shared = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
             .map_err(|source| LauncherError::Account { name: instance.to_string(), source })?;
-        let data_dir = installed.work_dir.ancestors().nth(2).expect("it is in a data directory");
+
+        // A host in a user namespace may not have that id.
+        let own_group = FIRST_TAP_GROUP + std::process::id();
+        let tap_group = shared.with_group(own_group).join_groups().is_ok().then_some(own_group);
+        let ids = tap_group.map_or_else(|| shared.clone(), |group| shared.with_group(group));
+
         let runner = Runner::of(&installed.unit.runner);
-        let launch = Self { run_dir, installed, instance, runner, volumes: VolumeDir::new(data_dir), ids };
+        let volumes = VolumeDir::new(data_dir_of(&installed.work_dir));
+        let launch = Self { run_dir, installed, instance, runner, volumes, ids, tap_group };
 
         // The directory is accessible to its group, and root has no additional rights there.
         launch.ids.join_groups().map_err(|source| launch.account_error(source))?;
         workdir::repair_ownership(&installed.work_dir, &launch.ids).map_err(|source| launch.work_dir_error(source))?;
         Ok(launch)
+    }
+
+    /// Decides what the hypervisor will see. A guest that arrives runs the script that it has booted from.
+    fn plan_view(&self, incoming: Option<&Incoming>) -> Result<Confinement, LauncherError> {
+        let runner = incoming.map_or_else(|| self.runner.clone(), |incoming| Runner::of(incoming.runner()));
+        let work_dir = &self.installed.work_dir;
+        let mut view = Confinement::of_runner(self.ids.uid, data_dir_of(work_dir), work_dir, &runner);
+        if self.tap_group.is_none() {
+            view.add_gap(Gap::Taps);
+        }
+
+        let followed = self.ids.run_as(|| view.follow_links()).map_err(|source| self.account_error(source))?;
+        followed.map_err(|error| self.start_error(error))?;
+
+        Neighbours { run_dir: self.run_dir.clone(), volumes: self.volumes.clone(), account: self.ids.clone() }
+            .hide_from(&mut view, &runner);
+        Ok(view)
     }
 
     /// Checks the local volumes against their note, and returns the images that it lists.
@@ -159,7 +197,7 @@ impl<'a> Launch<'a> {
     /// Creates the taps and the other devices, and requests the guest monitor if the VM needs it.
     fn create_devices(&self) -> Result<(), LauncherError> {
         self.create_taps()?;
-        devices::set_up(self.run_dir, self.installed, &self.ids)
+        devices::set_up(self.run_dir, self.installed, &self.ids, self.tap_group)
             .map_err(|source| LauncherError::Devices { name: self.instance.to_string(), source })?;
 
         if let Err(error) = guest_monitor::request(self.run_dir, &self.installed.unit) {
@@ -174,9 +212,34 @@ impl<'a> Launch<'a> {
         net::start::await_bridges(self.run_dir, &taps).map_err(|error| self.start_error(error))?;
 
         let began = boot_time::now();
-        taps.create(self.ids.uid, self.installed.bridge.as_deref()).map_err(|source| self.tap_error(source))?;
+        taps.create(self.ids.uid, self.tap_group, self.installed.bridge.as_deref())
+            .map_err(|source| self.tap_error(source))?;
         net::start::await_rules(self.run_dir, &self.installed.unit, &taps, began)
             .map_err(|error| self.start_error(error))
+    }
+
+    /// Provides the disk with the saved files, which the agent reads as a member of the run directory's group.
+    fn install_saved_files(&self) -> Result<(), LauncherError> {
+        let InstalledVm { unit, work_dir, .. } = self.installed;
+        let saved = saved_files::read(&self.run_dir.vm_files(self.instance), 0);
+        let successor = self.run_dir.vm_successor(self.instance).read().map_err(file_error(self.instance))?;
+        let agent_group = fs::metadata(self.run_dir.path()).map_err(|error| self.start_error(error))?.gid();
+
+        let installed = self.ids.with_group(agent_group).run_as(|| {
+            saved_files::install(&self.runner, work_dir, unit.generation, successor, saved)?;
+            saved_files::share_with(work_dir, agent_group)
+        });
+        installed.map_err(|source| self.account_error(source))?.map_err(file_error(self.instance))
+    }
+
+    /// Enters the view, and records what it leaves open.
+    fn confine(&self, view: Confinement, record: GapRecord) -> Result<(), LauncherError> {
+        let gaps = view.enter().map_err(|error| self.start_error(error))?;
+        if let Err(error) = record.write(&gaps) {
+            eprintln!("blixard launcher: cannot record the confinement of {}: {error}", self.instance);
+        }
+        // A stop may come before the runner is executed, and joins the view through `/proc`.
+        set_dumpable_behavior(DumpableBehavior::Dumpable).map_err(|error| self.start_error(error))
     }
 
     /// Drops root, and removes the descriptor links that an earlier run has left in the working directory.

@@ -7,6 +7,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -15,17 +16,49 @@ use sd_notify::NotifyState;
 
 use crate::run_dir;
 
+const VARIABLE: &str = "NOTIFY_SOCKET";
 /// Maximum message size that systemd reads (`NOTIFY_BUFFER_MAX`, the size of a pipe buffer).
 const MAX_MESSAGE_BYTES: usize = 4096;
 
 /// The unit's status text while it counts as started without a notification from its guest.
 pub const AWAITING_NOTIFICATION_STATUS: &str = "no boot notification from the guest yet";
 
-/// Starts the forwarder, and points the runner's `NOTIFY_SOCKET` at it. The socket is in the unit's temp directory.
+/// How a VM's unit learns that it has started. No view has systemd's socket, so this is opened before the view is entered.
+pub(super) enum Notifier {
+    /// The launcher reports the start, unless it runs without systemd.
+    Launcher(Option<UnixDatagram>),
+    /// The runner reports it to the forwarder's socket.
+    Runner(PathBuf),
+}
+
+impl Notifier {
+    pub(super) fn open(unit: &VmUnit, awaits_boot: bool) -> io::Result<Self> {
+        if awaits_boot {
+            return spawn_forwarder(unit).map(Self::Runner);
+        }
+        let Some(path) = std::env::var_os(VARIABLE) else { return Ok(Self::Launcher(None)) };
+        let socket = UnixDatagram::unbound()?;
+        socket.connect(path)?;
+        Ok(Self::Launcher(Some(socket)))
+    }
+
+    /// Reports the start, or leaves that to the runner, which is about to be executed.
+    pub(super) fn hand_over(self, runner: &mut Command) -> io::Result<()> {
+        runner.env_remove(VARIABLE);
+        match self {
+            Self::Launcher(Some(socket)) => _ = socket.send(b"READY=1\n")?,
+            Self::Launcher(None) => {}
+            Self::Runner(path) => _ = runner.env(VARIABLE, path),
+        }
+        Ok(())
+    }
+}
+
+/// Starts the forwarder, and returns its socket, which is in the unit's temp directory.
 ///
 /// If the guest has a readiness check, the forwarder waits at most `SLOW_START`. After that the check alone decides, so a
 /// working guest that cannot notify still becomes ready.
-pub(super) fn spawn_forwarder(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
+fn spawn_forwarder(unit: &VmUnit) -> io::Result<PathBuf> {
     let path = std::env::temp_dir().join("notify");
     run_dir::remove(&path).map_err(io::Error::other)?;
     let socket = UnixDatagram::bind(&path)?;
@@ -36,8 +69,7 @@ pub(super) fn spawn_forwarder(runner: &mut Command, unit: &VmUnit) -> io::Result
         forwarder.arg(format!("--wait-seconds={}", wait.as_secs()));
     }
     forwarder.spawn()?;
-    runner.env("NOTIFY_SOCKET", path);
-    Ok(())
+    Ok(path)
 }
 
 /// Notifies systemd of readiness whenever the socket on standard input receives `READY=1`, or once `wait` has elapsed.

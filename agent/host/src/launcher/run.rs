@@ -23,7 +23,13 @@ pub fn begin(files: &RunFiles, generation: Generation, runner: &Runner, has_run:
     run_dir::remove(&files.message())?;
     run_dir::write(
         &files.run(),
-        &RunRecord { generation, runner: runner.path().to_owned(), pid: std::process::id(), restarts },
+        &RunRecord {
+            generation,
+            runner: runner.path().to_owned(),
+            pid: std::process::id(),
+            restarts,
+            is_confined: true,
+        },
     )
 }
 

@@ -14,13 +14,17 @@ use rustix::fs::{OFlags, Uid};
 use super::error::{LauncherError, RefusedStart};
 use super::recorder::{self, Outputs};
 use super::run::{self, Terminal};
-use super::{exit, exit_cause, file_error, record_exit, record_not_started, task_unit};
+use super::{data_dir_of, exit, exit_cause, file_error, record_exit, record_not_started, task_unit};
 use crate::account::{self, AccountIds};
+use crate::confinement::Confinement;
 use crate::files::open_file;
+use crate::neighbours::Neighbours;
 use crate::run_dir::{self, InstalledTask, RunDir};
 use crate::runner::Runner;
+use crate::runner::host_paths::HostPaths;
 use crate::task_output::service::Recording;
 use crate::task_output::{self, retention};
+use crate::volumes::VolumeDir;
 
 /// The disk in the working directory on which `modules/guest/job.nix` records the job's result, and the disk's header.
 const JOB_DISK: &str = "job-status.disk";
@@ -43,7 +47,7 @@ pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
     Err(execute(&installed, terminal, outputs))
 }
 
-/// Performs the privileged setup and drops root. Returns the console if the task is a microVM, and the outputs.
+/// Performs the privileged setup and enters the task's view. Returns the console if the task is a microVM, and the outputs.
 fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Terminal>, Outputs), LauncherError> {
     let id = installed.unit.task;
     let runner = runner_of(installed);
@@ -59,8 +63,31 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
     let console = terminal.as_ref().and_then(Terminal::duplicate);
     let outputs = recorder::start(create_recording(run_dir, installed), console, Uid::from_raw(ids.uid))
         .map_err(|source| LauncherError::Recorder { task: id, source })?;
+
+    // The search for other VMs' files starts threads, so it follows the recorder's fork.
+    ids.join_groups().map_err(account_error)?;
+    let view = plan_view(run_dir, installed, &ids);
     ids.drop_privileges().map_err(account_error)?;
+    view.enter().map_err(|error| LauncherError::Start { name: id.to_string(), source: error.into() })?;
     Ok((terminal, outputs))
+}
+
+/// Decides what the task will see.
+fn plan_view(run_dir: &RunDir, installed: &InstalledTask, ids: &AccountIds) -> Confinement {
+    let InstalledTask { unit, work_dir, .. } = installed;
+    let data_dir = data_dir_of(work_dir);
+    // A plain command has no group in common with the VMs, so it can read only the secrets that it was given.
+    let Some(runner) = runner_of(installed) else {
+        return Confinement::new(ids.uid, data_dir, work_dir, &HostPaths::of_command(&unit.command));
+    };
+
+    let mut view = Confinement::of_runner(ids.uid, data_dir, work_dir, &runner);
+    for argument in unit.command.iter().filter(|argument| argument.starts_with('/')) {
+        view.show(argument);
+    }
+    Neighbours { run_dir: run_dir.clone(), volumes: VolumeDir::new(data_dir), account: ids.clone() }
+        .hide_from(&mut view, &runner);
+    view
 }
 
 /// Creates the task's recording, after deleting old ones. A task runs even if its output cannot be recorded.

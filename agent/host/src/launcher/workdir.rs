@@ -11,6 +11,7 @@ use rustix::fs::{AtFlags, FileType, FlockOperation, Gid, Mode, OFlags, Uid};
 use super::error::{LauncherError, RefusedStart};
 use crate::account::AccountIds;
 use crate::files::probe::{Condition, probe};
+use crate::guest::saved_files;
 use crate::run_dir::{InstalledVm, RunDir};
 use crate::runner::SCRATCH;
 use crate::volumes::VolumeDir;
@@ -75,9 +76,11 @@ fn transfer(path: &Path, previous_uid: u32, ids: &AccountIds) -> io::Result<()> 
         FileType::Directory => stat.st_uid != ids.uid && (was_owned_by_vm_user || path.ends_with(SCRATCH)),
         _ => false,
     };
-    if is_transferred && stat.st_uid != 0 && (stat.st_uid, stat.st_gid) != (ids.uid, ids.gid) {
+    // The saved files have the agent's group, and the VM's group must not read them.
+    let gid = if path.ends_with(saved_files::DISK) { stat.st_gid } else { ids.gid };
+    if is_transferred && stat.st_uid != 0 && (stat.st_uid, stat.st_gid) != (ids.uid, gid) {
         let uid = Uid::from_raw(ids.uid);
-        let gid = Gid::from_raw(ids.gid);
+        let gid = Gid::from_raw(gid);
         rustix::fs::chownat(&entry, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
     }
     Ok(())

@@ -6,6 +6,7 @@
 //! * `passthru` mode takes the link away from the host, so only the host's own configuration can allow it.
 //! * A link that is not the VM's macvtap is never deleted.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
@@ -69,14 +70,14 @@ fn excerpt(line: &str) -> String {
     line.chars().take(100).collect()
 }
 
-/// Creates a runner's macvtaps, and makes the VM user the owner of their character devices.
-pub(crate) fn create(runner: &Runner, owner: &AccountIds) -> Result<(), MacvtapError> {
+/// Creates a runner's macvtaps, and opens their character devices to `group`, or else to the VM user.
+pub(crate) fn create(runner: &Runner, owner: &AccountIds, group: Option<u32>) -> Result<(), MacvtapError> {
     let passthru_links = std::env::var(PASSTHRU_LINKS).unwrap_or_default();
     from_runner(runner)?.iter().try_for_each(|macvtap| {
         macvtap.check(Path::new(SYS_CLASS_NET), &passthru_links)?;
         // A crash of the previous cleanup may have left it behind.
         macvtap.delete()?;
-        macvtap.create(owner)
+        macvtap.create(owner, group)
     })
 }
 
@@ -125,7 +126,7 @@ impl Macvtap {
         sys_class_net.join(&self.name).join("macvtap").exists() && has_our_address
     }
 
-    fn create(&self, owner: &AccountIds) -> Result<(), MacvtapError> {
+    fn create(&self, owner: &AccountIds, group: Option<u32>) -> Result<(), MacvtapError> {
         let Self { name, mac, link, mode } = self;
         let failed = |action| move |source| MacvtapError::Configure { action, name: name.clone(), source };
         let add = ["link", "add", "link", link, "name", name, "address", mac, "type", "macvtap", "mode", mode];
@@ -135,7 +136,7 @@ impl Macvtap {
             .map_err(failed("disable IPv6 on"))?;
         ip(&["link", "set", "dev", name, "allmulticast", "on", "up"])?;
         let index = fs::read_to_string(format!("{SYS_CLASS_NET}/{name}/ifindex"));
-        let given = index.and_then(|index| owner.chown(Path::new(&format!("/dev/tap{}", index.trim()))));
+        let given = index.and_then(|index| give_device(Path::new(&format!("/dev/tap{}", index.trim())), owner, group));
         given.map_err(failed("set the owner of the device of"))
     }
 
@@ -145,6 +146,14 @@ impl Macvtap {
         }
         Ok(())
     }
+}
+
+fn give_device(device: &Path, owner: &AccountIds, group: Option<u32>) -> io::Result<()> {
+    if group.is_none() {
+        return owner.chown(device);
+    }
+    std::os::unix::fs::chown(device, None, group)?;
+    fs::set_permissions(device, fs::Permissions::from_mode(0o660))
 }
 
 /// Returns whether `name` is valid for a link, and is safe as an argument of `ip` and as a part of a path.

@@ -34,6 +34,7 @@ pub const SYS_CLASS_NET: &str = "/sys/class/net";
 const TUNSETIFF: Opcode = 0x4004_54ca;
 const TUNSETPERSIST: Opcode = 0x4004_54cb;
 const TUNSETOWNER: Opcode = 0x4004_54cc;
+const TUNSETGROUP: Opcode = 0x4004_54ce;
 const SIOCGIFFLAGS: Opcode = 0x8913;
 const SIOCSIFFLAGS: Opcode = 0x8914;
 const SIOCSIFMTU: Opcode = 0x8922;
@@ -161,11 +162,12 @@ impl Taps {
         Ok(Self { names, flags, bridges: BTreeMap::new() })
     }
 
-    /// Creates each tap, replacing any leftover. The tap is owned by `uid`, attached to its bridge, and brought up.
+    /// Creates each tap, replacing any leftover. The tap is attached to its bridge, and brought up. Only a process
+    /// of `uid` that is also in `group` can open it.
     ///
     /// # Errors
     /// The first tap that cannot be created. Taps created before it are left for [`Taps::remove`].
-    pub fn create(&self, uid: u32, bridge: Option<&str>) -> Result<(), TapError> {
+    pub fn create(&self, uid: u32, group: Option<u32>, bridge: Option<&str>) -> Result<(), TapError> {
         self.names.iter().try_for_each(|name| {
             match link_state(Path::new(SYS_CLASS_NET), name, uid) {
                 LinkState::Foreign => return Err(TapError::Foreign { name: name.clone(), uid }),
@@ -174,7 +176,7 @@ impl Taps {
                 LinkState::Leftover => remove(name)?,
                 LinkState::Absent => {}
             }
-            self.create_one(name, uid, self.bridge(name, bridge))
+            self.create_one(name, uid, group, self.bridge(name, bridge))
         })
     }
 
@@ -183,13 +185,16 @@ impl Taps {
     /// # Errors
     /// The first tap that cannot be created.
     pub fn create_unattached(&self, uid: u32) -> Result<(), TapError> {
-        self.names.iter().try_for_each(|name| self.create_one(name, uid, None))
+        self.names.iter().try_for_each(|name| self.create_one(name, uid, None, None))
     }
 
-    fn create_one(&self, name: &str, uid: u32, bridge: Option<&str>) -> Result<(), TapError> {
+    fn create_one(&self, name: &str, uid: u32, group: Option<u32>, bridge: Option<&str>) -> Result<(), TapError> {
         let tap = open(name, self.flags)?;
         let failed = |attempt| move |source| TapError::Configure { attempt, name: name.to_owned(), source };
         ioctl_int(&tap, TUNSETOWNER, uid as usize).map_err(failed("set the owner of"))?;
+        if let Some(group) = group {
+            ioctl_int(&tap, TUNSETGROUP, group as usize).map_err(failed("set the group of"))?;
+        }
         ioctl_int(&tap, TUNSETPERSIST, 1).map_err(failed("keep"))?;
         let socket = socket().map_err(failed("configure"))?;
         if let Some(bridge) = bridge {
@@ -367,6 +372,7 @@ fn ioctl_int(tap: impl AsFd, request: Opcode, value: usize) -> io::Result<()> {
     unsafe {
         match request {
             TUNSETOWNER => ioctl(tap, IntegerSetter::<TUNSETOWNER>::new_usize(value))?,
+            TUNSETGROUP => ioctl(tap, IntegerSetter::<TUNSETGROUP>::new_usize(value))?,
             TUNSETPERSIST => ioctl(tap, IntegerSetter::<TUNSETPERSIST>::new_usize(value))?,
             _ => return Err(io::ErrorKind::Unsupported.into()),
         }

@@ -11,6 +11,7 @@ use blixard_model::types::{Generation, InstanceId, StorePath};
 use blixard_model::unit::ExitRecord;
 
 use super::{FileError, InstalledVm, Raw, RunDir, RunFile, remove};
+use crate::confinement::Gap;
 use crate::guest_monitor::guest_io::IoRecord;
 use crate::guest_monitor::image::ImageFault;
 use crate::guest_monitor::{DiskError, DiskFull};
@@ -93,6 +94,8 @@ instance_files! {
     vm_thaw: Thaw = "thaw", Hypervisor;
     /// Exists once a forced stop has sent SIGTERM, after which QEMU exits as if its guest had shut down.
     vm_powered_off: () = "powered-off", Hypervisor;
+    /// What the confinement of the hypervisor leaves open.
+    vm_gaps: Vec<Gap> = "gaps", Hypervisor;
 
     /// The result of the last live switch.
     vm_switch: LastSwitch = "switch", Boot, migrates as 1;
@@ -189,7 +192,7 @@ mod tests {
     fn files_keep_their_released_names_and_lifetimes() {
         assert_eq!(
             removed_by(|run_dir, db| run_dir.expire(db, Lifetime::Hypervisor)),
-            "awaits-mirror backup-hold clock-behind disk-error disk-full disk-io image-faults paused powered-off thaw"
+            "awaits-mirror backup-hold clock-behind disk-error disk-full disk-io gaps image-faults paused powered-off thaw"
         );
         assert_eq!(
             removed_by(|run_dir, db| run_dir.expire(db, Lifetime::Boot)),

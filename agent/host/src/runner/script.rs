@@ -55,7 +55,7 @@ impl Script {
     }
 
     /// Returns Firecracker's configuration file, which has its drives.
-    fn config_file(&self) -> Option<String> {
+    pub(super) fn config_file(&self) -> Option<String> {
         let (_, rest) = self.text.split_once("--config-file")?;
         let path = fragments(rest).next().filter(|path| path.starts_with("/nix/store/"))?;
         read_text(Path::new(path)).ok()

@@ -339,7 +339,13 @@ mod tests {
             let last_exit = Some(ExitRecord { generation, exit });
             ObservedVm { phase: UnitPhase::Starting, installed: Some(unit.clone()), restarts: 3, last_exit }
         };
-        assert_eq!(real_restarts(&vm(Exit::Exited(0)), Some(RunRecord { generation, runner, pid: 1, restarts: 2 })), 2);
+        assert_eq!(
+            real_restarts(
+                &vm(Exit::Exited(0)),
+                Some(RunRecord { generation, runner, pid: 1, restarts: 2, is_confined: true })
+            ),
+            2
+        );
         assert_eq!(real_restarts(&vm(Exit::Exited(0)), None), 0);
         assert_eq!(real_restarts(&vm(Exit::Exited(1)), None), 3);
     }

@@ -34,7 +34,8 @@ pub fn resume_count(run_dir: &RunDir, vm: &VmUnit, restarts: u32) -> Result<(), 
     }
     // The launcher adds one, but the first start after a reboot is not a restart.
     let restarts = restarts - u32::from(last.is_none());
-    run_dir::write(&path, &RunRecord { generation: vm.generation, runner: vm.runner.as_str().into(), pid: 0, restarts })
+    let runner = vm.runner.as_str().into();
+    run_dir::write(&path, &RunRecord { generation: vm.generation, runner, pid: 0, restarts, is_confined: true })
 }
 
 #[cfg(test)]

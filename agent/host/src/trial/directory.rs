@@ -123,6 +123,12 @@ impl TrialDir {
     }
 }
 
+/// Returns the directory of a trial that has this working directory, and the data directory.
+pub(super) fn around(work_dir: &Path) -> (&Path, &Path) {
+    let ancestor = |levels| work_dir.ancestors().nth(levels).expect("it is in a data directory");
+    (ancestor(1), ancestor(4))
+}
+
 /// Listens in `directory`, whose path may exceed the length limit of a socket address.
 pub fn listen(directory: &Path, name: &str) -> io::Result<UnixListener> {
     let directory = File::open(directory)?;

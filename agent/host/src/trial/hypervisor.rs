@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -12,18 +12,22 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::process::Child;
 use tokio::runtime::Handle;
 
-use super::directory::listen;
+use super::directory::{self, listen};
 use super::isolation::{self, Obstacle, Substitutes};
 use super::protocol::Plan;
 use crate::account::AccountIds;
+use crate::confinement::Confinement;
 use crate::guest::cloud_init::{self, CloudInitError};
 use crate::guest::credentials::{self, CredentialsError};
 use crate::guest::directory_shares::{self, DirectoryShareError};
-use crate::guest::{login, saved_files};
+use crate::guest::{login, saved_files, shares};
 use crate::hypervisor::shutdown::Hypervisor;
 use crate::import::seed;
+use crate::neighbours::Neighbours;
+use crate::run_dir::RunDir;
 use crate::runner::Runner;
 use crate::shell::quoted;
+use crate::volumes::VolumeDir;
 
 /// The variable in which the unit names the host's virtiofsd.
 const VIRTIOFSD_VARIABLE: &str = "BLIXARD_VIRTIOFSD";
@@ -38,27 +42,37 @@ pub fn is_unmet_need(error: &StartError) -> bool {
         || matches!(error.downcast_ref(), Some(DirectoryShareError::Unreadable { .. }))
 }
 
-/// Starts the runner as the VM user, with pipes for its console and its messages. Must be called in a Tokio runtime.
-pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Result<Child, StartError> {
+/// Starts the runner in its view, with pipes for its console and its messages. Must be called in a Tokio runtime.
+pub fn start(
+    run_dir: &RunDir,
+    plan: &Plan,
+    owner: &AccountIds,
+    public_key: Option<String>,
+) -> Result<Child, StartError> {
     let unit = &plan.system.unit;
     let runner = &Runner::of(&unit.runner);
     let work_dir = &plan.work_dir;
     owner.join_groups()?;
     seed::create_missing(runner, work_dir, owner)?;
 
-    let wrapper = format!("{} gate isolate --", quoted(&std::env::current_exe()?.to_string_lossy()));
+    let blixard = std::env::current_exe()?;
+    let wrapper = format!("{} gate isolate --", quoted(&blixard.to_string_lossy()));
     let mut command = runner.qemu_script().and_then(|script| script.through(&wrapper)).ok_or(Obstacle::Runner)?;
+    let mut view = plan_view(run_dir, runner, work_dir, owner);
+    view.show(blixard);
     let runtime = Handle::current();
 
     owner.run_as(|| {
         directory_shares::check_access(runner)?;
-        let shares = serve_shares(runner, plan)?;
-        let substitutes = Substitutes { stand_ins: plan.stand_ins.clone(), shares, is_read_only: !plan.has_overlays };
-
         credentials::install(work_dir, credentials::read(runner, unit)?)?;
         cloud_init::install(runner, unit, work_dir)?;
         saved_files::install(runner, work_dir, unit.generation, None, plan.saved_files.clone())?;
         login::install(work_dir, Ok(public_key))?;
+
+        view.follow_links()?;
+        view.enter()?;
+        let shares = serve_shares(runner, plan)?;
+        let substitutes = Substitutes { stand_ins: plan.stand_ins.clone(), shares, is_read_only: !plan.has_overlays };
 
         command.current_dir(work_dir).env("TMPDIR", work_dir).env_remove("NOTIFY_SOCKET");
         command.env(isolation::VARIABLE, serde_json::to_string(&substitutes)?);
@@ -66,6 +80,22 @@ pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Res
         let _context = runtime.enter();
         Ok(tokio::process::Command::from(command).spawn()?)
     })?
+}
+
+/// Decides what the copy will see. It has the daemons of its shares in its own view.
+fn plan_view(run_dir: &RunDir, runner: &Runner, work_dir: &Path, owner: &AccountIds) -> Confinement {
+    let (own_directory, data_dir) = directory::around(work_dir);
+    let mut view = Confinement::of_runner(owner.uid, data_dir, work_dir, runner);
+    view.set_directory(own_directory);
+    // The original's daemons must stay out of reach, although the runner names their sockets.
+    view.forbid(shares::SOCKET_DIR.into());
+    for share in runner.virtiofs_shares() {
+        view.show(share.source);
+    }
+
+    Neighbours { run_dir: run_dir.clone(), volumes: VolumeDir::new(data_dir), account: owner.clone() }
+        .hide_from(&mut view, runner);
+    view
 }
 
 /// Starts a daemon for each share, which ends with the unit. Returns the sockets for [`Substitutes::shares`].

@@ -1,7 +1,7 @@
 //! Rewrites the QEMU command of a copy, and names what a copy cannot have.
 //!
-//! The unit is what keeps a copy from the network and from the host's files. This gives it disks that it can write, and
-//! disconnects it from the host's Unix sockets, which no namespace separates.
+//! The unit and the view are what keep a copy from the network and from the host's files. This gives it disks that it can
+//! write, and disconnects it from the host's Unix sockets that its runner names.
 
 use std::ffi::OsString;
 use std::io;

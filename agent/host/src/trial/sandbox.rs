@@ -59,7 +59,7 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
         };
         tokio::select! {
             () = read_requests => {}
-            last = boot(&plan, &directory, dnsmasq, &job) => {
+            last = boot(run_dir, &plan, &directory, dnsmasq, &job) => {
                 let aborted = |error| Report::Aborted(format!("cannot set up the copy: {}", error_chain(&error)));
                 job.send(last.unwrap_or_else(aborted)).await;
             }
@@ -86,7 +86,7 @@ impl Job {
 }
 
 /// Boots the copy, and returns the report of its end.
-async fn boot(plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
+async fn boot(run_dir: &RunDir, plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
     let runner = Runner::of(&plan.system.unit.runner);
     let owner = AccountIds::lookup(&plan.account, Some(KVM_GROUP)).map_err(io::Error::other)?;
     console::log(format!("blixard test copy: booting {}", plan.system.unit.runner).as_bytes());
@@ -102,7 +102,7 @@ async fn boot(plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> 
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
 
-    let mut child = match hypervisor::start(plan, &owner, public_key) {
+    let mut child = match hypervisor::start(run_dir, plan, &owner, public_key) {
         Ok(child) => child,
         Err(error) => return Ok(report_of_failed_start(&error)),
     };

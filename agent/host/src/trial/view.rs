@@ -118,7 +118,7 @@ impl View {
             lock,
         };
 
-        let files = open_images(&directory, images, guest)?;
+        let files = open_images(volumes, instance, images, guest)?;
         match guest.state() {
             _ if images.is_empty() => {}
             RunState::Stopped => {}

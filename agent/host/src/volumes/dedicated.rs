@@ -18,7 +18,7 @@
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown, fchown,
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown, fchown, lchown,
 };
 use std::path::{Path, PathBuf};
 
@@ -221,7 +221,9 @@ pub(super) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     }
     let pinned = Pinned::open(from)?;
     if !pinned.metadata.is_file() {
-        return std::os::unix::fs::symlink(fs::read_link(from)?, to);
+        // A link of root is trusted, so that of a hypervisor must keep its owner.
+        std::os::unix::fs::symlink(pinned.link_target()?, to)?;
+        return lchown(to, Some(pinned.metadata.uid()), Some(pinned.metadata.gid()));
     }
     let source = File::open(pinned.path())?;
     let target = File::options().read(true).write(true).create_new(true).mode(0o600).open(to)?;

@@ -29,7 +29,7 @@ pub struct LabelError {
     source: io::Error,
 }
 
-/// Labels the ext2, ext3 and ext4 images in `directory` as `runner` would have. The caller must be the VM user.
+/// Labels the ext2, ext3 and ext4 images in `directory` as `runner` would have. The caller must be in the VM's view.
 pub fn label_images(directory: &Path, runner: &Runner) -> Vec<LabelError> {
     let change = |(image, label): (String, String)| {
         let path = directory.join(image);

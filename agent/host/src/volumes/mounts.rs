@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use blixard_model::types::InstanceId;
 
 use super::{VolumeDir, VolumesError};
+use crate::confinement::aliases::unescape;
 
 /// The mount points that backups have been written to, in a file among the notes.
 const REMEMBERED: &str = ".backup-mounts.json";
@@ -159,7 +160,7 @@ fn entries(table: &str) -> impl Iterator<Item = Entry<'_>> {
         let mut fields = line.split_whitespace();
         let source = fields.next().filter(|source| !source.starts_with('#'))?;
         let point = fields.next().filter(|point| point.starts_with('/'))?;
-        let point = point.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into();
+        let point = unescape(point);
         Some(Entry { source, point, kind: fields.next().unwrap_or_default() })
     })
 }

@@ -1,6 +1,6 @@
 //! The launcher's changes to declared images before a start. No data is ever removed.
 //!
-//! They are made as the VM user, so a path or symlink reaches only what the hypervisor could write itself.
+//! They are made in the VM's view, so a path or symlink reaches only what the hypervisor could write itself.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};

@@ -22,6 +22,9 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         let instance = explained.instance.clone().unwrap_or_default();
         text += &overview(&instance, style);
         text += &mobility(explained, &instance);
+        for exposure in &explained.exposures {
+            let _ = writeln!(text, "  {}", escape(exposure));
+        }
         text += &placement(explained, &instance);
     }
 

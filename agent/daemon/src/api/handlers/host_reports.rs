@@ -92,10 +92,7 @@ pub(crate) fn show_guests<'a>(
     instances: impl Iterator<Item = &'a mut proto::Instance>,
     problems: &mut Vec<proto::Problem>,
 ) {
-    let guests: BTreeMap<_, _> = current(reports)
-        .flat_map(|(_, report)| report.guests.iter().map(|guest| ((&*report.host, &*guest.instance), guest)))
-        .collect();
-
+    let guests = reported_guests(reports);
     for shown in instances {
         let Some(guest) = guests.get(&(&*shown.node, &*shown.name)).copied() else { continue };
         shown.has_display = guest.has_display;
@@ -117,6 +114,25 @@ pub(crate) fn show_guests<'a>(
         shown.guest_addresses =
             guest.addresses.iter().filter(|address| !shown.addresses.contains(address)).cloned().collect();
     }
+}
+
+/// Adds what the confinement of their hypervisors leaves open to `instances`.
+pub(crate) fn explain_exposures(reports: &HostReports, instances: &mut [proto::Explained]) {
+    let guests = reported_guests(reports);
+    for explained in instances {
+        if let Some(shown) = &explained.instance
+            && let Some(guest) = guests.get(&(&*shown.node, &*shown.name))
+        {
+            explained.exposures.clone_from(&guest.exposures);
+        }
+    }
+}
+
+/// Returns the reports about guests by host and instance.
+fn reported_guests(reports: &HostReports) -> BTreeMap<(&str, &str), &proto::GuestReport> {
+    current(reports)
+        .flat_map(|(_, report)| report.guests.iter().map(|guest| ((&*report.host, &*guest.instance), guest)))
+        .collect()
 }
 
 /// Returns what the hosts' relays are doing, according to the reports that have not expired.

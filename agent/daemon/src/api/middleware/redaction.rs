@@ -85,11 +85,12 @@ impl Redaction<'_> {
                 ineligible,
                 floating,
                 rehearsal,
+                exposures,
             } = explained;
             if let Some(instance) = instance {
                 self.instance(instance);
             }
-            self.texts([failover, migration, rules, rehearsal].into_iter().chain(floating));
+            self.texts([failover, migration, rules, rehearsal].into_iter().chain(floating).chain(exposures));
             self.texts(verdicts.iter_mut().chain(move_targets).map(|verdict| &mut verdict.obstacle));
             for host in ineligible {
                 self.texts([&mut host.reason]);

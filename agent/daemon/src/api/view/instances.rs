@@ -132,6 +132,7 @@ fn explain_instance(
         floating: super::floating::explained(state, &id.vm),
         migration: migrations::explained(state, id),
         rehearsal: String::new(),
+        exposures: Vec::new(),
         rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
         ineligible: unfit.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
     }

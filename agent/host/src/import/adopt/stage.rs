@@ -44,7 +44,8 @@ impl Adoption {
         let lock = volumes.lock_instance(instance).map_err(AdoptError::Volumes)?;
         // This also frees the space of an adoption that was killed.
         let staged = Staged::create(volumes, instance, owner).map_err(AdoptError::Volumes)?;
-        let workspace = Workspace { directory: &volumes.work_area(instance), progress };
+        let directory = volumes.work_area(instance);
+        let workspace = Workspace::new(&directory, progress);
         let mut share_bytes = 0;
         for share in source.converted_shares() {
             share_bytes += directory::needed_bytes(&workspace, &share.path).map_err(failed(&share.path))?;
@@ -64,7 +65,8 @@ impl Adoption {
     /// # Errors
     /// `Volumes`, `Copy`.
     pub fn copy(&self, source: &mut Source, progress: &Progress) -> Result<Vec<String>, AdoptError> {
-        let workspace = Workspace { directory: &self.volumes.work_area(&self.instance), progress };
+        let directory = self.volumes.work_area(&self.instance);
+        let workspace = Workspace::new(&directory, progress);
         let mut warnings = Vec::new();
         for (name, image) in &source.images {
             let target = self.staged.create_image(name).map_err(AdoptError::Volumes)?;

@@ -159,7 +159,8 @@ mod tests {
                 }
             };
             reset_times();
-            let workspace = Workspace { directory: volumes.path(), progress: &progress };
+            let directory = volumes.path();
+            let workspace = Workspace::new(directory, &progress);
             let image = workspace.create_file().unwrap();
             build(&workspace, root, Some(16), &image).unwrap();
             change(root).unwrap();

@@ -48,7 +48,8 @@ fn every_format_yields_the_same_disk() {
         "qemu-img convert -O vpc -o force_size,subformat=fixed disk.raw image; zstd < image > source",
     ] {
         sources.run(convert);
-        let (disk, _) = unpack(&sources.path("source"), sources.0.path(), &Progress::default()).unwrap();
+        let (disk, _) =
+            unpack(&sources.path("source"), &Workspace::new(sources.0.path(), &Progress::default())).unwrap();
         assert!(read_at(&disk, 0, 8 << 20).unwrap() == expected, "{convert}");
     }
 }

@@ -1,0 +1,183 @@
+//! Builds a root directory in the calling thread's own mount namespace, and moves the thread into it.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+use rustix::fs::CWD;
+use rustix::io::Errno;
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind, mount_change,
+    mount_remount, move_mount, open_tree, unmount,
+};
+use rustix::thread::UnshareFlags;
+
+use crate::files::pinned::Pinned;
+use crate::shell::word;
+
+/// Where the new root is assembled. Any directory would do, because all that it covers has been cloned by then.
+const STAGE: &str = "/tmp";
+const INERT: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
+
+/// The entries of a root by their canonical paths, so each directory comes before what is in it.
+pub type Layout = BTreeMap<PathBuf, Entry>;
+
+pub enum Entry {
+    /// What the host has at this path, with all that is or will be mounted below it.
+    Host(Pinned),
+    Link(PathBuf),
+    /// A read-only directory with only the entries that the layout has.
+    Empty,
+    /// A file that cannot be opened.
+    Closed,
+    /// A new, writable file system.
+    SharedMemory,
+    /// A new set of pseudoterminals.
+    Terminals,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RootError {
+    /// The host lacks or denies a system call.
+    #[error(transparent)]
+    Unavailable(#[from] io::Error),
+    /// A runner may have caused this, so it must not leave that runner unconfined.
+    #[error("cannot mount {} in its view: {}", word(.0), .1)]
+    Entry(PathBuf, io::Error),
+}
+
+/// Gives the calling thread its own mount namespace, or only its own root and working directory.
+pub fn unshare(flags: UnshareFlags) -> io::Result<()> {
+    assert!((UnshareFlags::NEWNS | UnshareFlags::FS).contains(flags));
+    #[allow(unsafe_code, reason = "only unsharing the descriptor table is unsafe")]
+    Ok(unsafe { rustix::thread::unshare_unsafe(flags) }?)
+}
+
+/// Enters a root, whose entries must have been pinned in the thread's own namespace. After a failure, the thread sees what it
+/// saw before.
+pub fn enter(layout: Layout) -> Result<(), RootError> {
+    mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC).map_err(io::Error::from)?;
+    let layout = without_redundant(layout);
+    let trees = clone_trees(&layout)?;
+    let (root, top) = layout.first_key_value().expect("a layout has a root");
+    attach(root, top, &trees)?;
+
+    let entered = fill(&layout, &trees).and_then(|()| Ok(pivot()?));
+    if entered.is_err() {
+        _ = unmount(STAGE, UnmountFlags::DETACH);
+    }
+    entered
+}
+
+/// Attaches all entries but the root. The host has allowed mounts by now, so an error is that of the entry.
+fn fill(layout: &Layout, trees: &BTreeMap<&Path, OwnedFd>) -> Result<(), RootError> {
+    for (path, entry) in layout.iter().skip(1) {
+        match attach(path, entry, trees) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::PERM) => return Err(error.into()),
+            attached => attached.map_err(|error| RootError::Entry(path.clone(), error))?,
+        }
+    }
+    Ok(seal(layout)?)
+}
+
+/// Removes what is shown within something that is shown, and what is hidden within something that is hidden.
+fn without_redundant(layout: Layout) -> Layout {
+    let mut kept = Layout::new();
+    for (path, entry) in layout {
+        let enclosing = path.ancestors().skip(1).find_map(|ancestor| kept.get(ancestor));
+        let is_visible = matches!(enclosing, Some(Entry::Host(_)));
+        let is_shown = matches!(entry, Entry::Host(_) | Entry::Link(_));
+        if enclosing.is_none() || is_shown != is_visible {
+            kept.insert(path, entry);
+        }
+    }
+    kept
+}
+
+fn clone_trees(layout: &Layout) -> io::Result<BTreeMap<&Path, OwnedFd>> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_EMPTY_PATH
+        | OpenTreeFlags::AT_RECURSIVE;
+    let mut trees = BTreeMap::new();
+    for (path, entry) in layout {
+        if let Entry::Host(source) = entry {
+            trees.insert(path.as_path(), open_tree(source, "", flags)?);
+        }
+    }
+    Ok(trees)
+}
+
+fn attach(path: &Path, entry: &Entry, trees: &BTreeMap<&Path, OwnedFd>) -> io::Result<()> {
+    let at = staged(path);
+    match entry {
+        Entry::Host(source) => {
+            create_mount_point(&at, source)?;
+            move_mount(&trees[path], "", CWD, &at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        }
+        Entry::Link(target) => create_parent(&at).and_then(|()| symlink(target, &at))?,
+        Entry::Empty => mount("blixard", &at, "tmpfs", INERT, c"mode=755")?,
+        Entry::Closed => mount_bind("/dev/null", &at)?,
+        Entry::SharedMemory => mount("shm", &at, "tmpfs", INERT, c"mode=1777")?,
+        Entry::Terminals => mount("devpts", &at, "devpts", MountFlags::NOSUID, c"newinstance,ptmxmode=666")?,
+    }
+    Ok(())
+}
+
+/// Makes what is hidden read-only, or a runner could create a missing volume in memory. This also keeps `/dev/null` from
+/// opening in place of a closed file.
+fn seal(layout: &Layout) -> io::Result<()> {
+    for (path, _) in layout.iter().filter(|(_, entry)| matches!(entry, Entry::Empty | Entry::Closed)) {
+        mount_remount(staged(path), MountFlags::BIND | MountFlags::RDONLY | INERT, "")?;
+    }
+    Ok(())
+}
+
+fn create_mount_point(at: &Path, source: &Pinned) -> io::Result<()> {
+    if source.metadata.is_dir() {
+        return fs::create_dir_all(at);
+    }
+    create_parent(at)?;
+    fs::File::create_new(at).map(drop)
+}
+
+fn create_parent(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path.parent().unwrap_or(path))
+}
+
+fn staged(path: &Path) -> PathBuf {
+    Path::new(STAGE).join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// Makes the stage the root directory, and detaches the previous one; see `pivot_root(2)`.
+fn pivot() -> io::Result<()> {
+    env::set_current_dir(STAGE)?;
+    rustix::process::pivot_root(".", ".")?;
+    unmount(".", UnmountFlags::DETACH)?;
+    env::set_current_dir("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_entries_that_change_what_is_visible_are_kept() {
+        let host = || Entry::Host(Pinned::open(Path::new("/")).unwrap());
+        let layout = [
+            ("/", Entry::Empty),
+            ("/run/dbus", Entry::Empty),
+            ("/var", host()),
+            ("/var/link", Entry::Link("lib".into())),
+            ("/var/vms", Entry::Empty),
+            ("/var/vms/db-0/secret", Entry::Closed),
+            ("/var/vms/web-0", host()),
+            ("/var/vms/web-0/data.img", host()),
+            ("/var/vms-old", host()),
+        ];
+        let kept = without_redundant(layout.into_iter().map(|(path, entry)| (path.into(), entry)).collect());
+        assert_eq!(kept.keys().collect::<Vec<_>>(), ["/", "/var", "/var/vms", "/var/vms/web-0"].map(Path::new));
+    }
+}
