@@ -21,6 +21,8 @@ DISK_BYTES = 2 << 30
 REBOOT = 133  # how nspawn --keep-unit says "start me again"
 BOOT_TIMEOUT = 60
 # nsenter gives every capability there is; a host must not set the machine's clock, load modules or switch it off.
+# nspawn denies these unless they are listed.
+SYSTEM_CALLS = "bpf landlock_add_rule landlock_create_ruleset landlock_restrict_self"
 WITHHELD = "-sys_time,-sys_module,-sys_boot,-sys_rawio,-syslog"
 
 
@@ -98,7 +100,7 @@ class Host:
             f"--uuid={uuid.uuid5(uuid.NAMESPACE_DNS, f'{self.name}.rig')}", "--register=no", "--keep-unit",
             "--console=pipe", "--notify-ready=yes", "--kill-signal=SIGRTMIN+3", "--link-journal=no",
             "--resolv-conf=off", "--timezone=off", f"--network-namespace-path=/run/netns/{self.name}",
-            f"--bind={tun}:/dev/net/tun", "--capability=CAP_NET_ADMIN,CAP_BPF", "--system-call-filter=bpf",
+            f"--bind={tun}:/dev/net/tun", "--capability=CAP_NET_ADMIN,CAP_BPF", f"--system-call-filter={SYSTEM_CALLS}",
             f"--bind={self.directory}/nix:/nix", *(f"--bind-ro={here}:{there}" for here, there in self.binds),
             *(f"--bind={here}:{there}" for here, there in self.writable_binds),
             "/rig-init", "systemd.unit=multi-user.target",

@@ -108,7 +108,14 @@ let
         -device virtio-net-device,netdev=net0'';
 
   # `is` is the text in opt/vm. Its length is fixed, because it cannot change in a VM snapshot.
-  firmware = is: ''-fw_cfg "name=opt/vm,string=$(printf %-100s "${is}")"'';
+  # The script computes nothing, so that the guest gets the same view as a runner of microvm.nix.
+  firmware =
+    is:
+    let
+      spaces = count: builtins.concatStringsSep "" (builtins.genList (_: " ") count);
+      expanded = builtins.replaceStrings [ "$boot" ] [ (spaces 36) ] is;
+    in
+    ''-fw_cfg "name=opt/vm,string=${is}${spaces (100 - builtins.stringLength expanded)}"'';
 
   # The disk with this run's key is not a real disk here, because the disks of a VM snapshot cannot change.
   login = "-fw_cfg name=opt/io.systemd.credentials/blixard-login,file=login.pub";

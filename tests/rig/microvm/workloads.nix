@@ -24,8 +24,7 @@ let
   drive =
     id:
     "-drive id=${id},format=raw,file=${id}.img,if=none,discard=unmap -device virtio-blk-device,drive=${id} ";
-  truncate =
-    sizeMiB: id: "${part "busybox"}/bin/busybox truncate -s ${toString sizeMiB}M '${id}.img'";
+  truncate = sizeMiB: id: "/usr/bin/truncate -s ${toString sizeMiB}M '${id}.img'";
   disks = [
     "disk0"
     "disk1"

@@ -1,0 +1,210 @@
+"""The runners of an instance, a task and a test copy reach nothing of another VM, and each layer is what prevents a part of that."""
+
+VMS = "/var/lib/blixard/vms"
+# Runs the file `ask` of its directory in the hypervisor's place, and writes the output to `answer`.
+ANSWER = "PATH=$PATH:/usr/bin; while :; do if [ -e ask ]; then sh ask > part 2>&1; rm -f ask; mv part answer; fi; sleep 0.05; done"
+QEMU = "exec /usr/bin/qemu-system-x86_64 -accel tcg,tb-size=8 -m 16 -S -nodefaults -display none -qmp unix:qmp.sock,server,nowait"
+VOLUME = "[ -e data.img ] || { echo rows > data.img; truncate -s 4M data.img; }"
+TAP_FLAGS = 0x5102
+
+
+def add_runner(name, pre_start="", arguments="", shutdown='kill "$MAINPID"', **files):
+    runner = add_stand_in_runner(alpha, name, "qemu", f"{pre_start}\n({ANSWER}) &\n{QEMU} {arguments}", shutdown)
+    steps = [f"echo {shlex.quote(text)} > bin/blixard-{file.replace('_', '-')}" for file, text in files.items()]
+    steps += [f"echo vm-{name} > share/microvm/tap-interfaces", "echo vnet_hdr multi_queue > share/microvm/tap-flags"]
+    return add_changed_runner(alpha, runner, " && ".join([*steps, "rm share/microvm/vsock-cid"]))
+
+
+def declare(name, runner, **fields):
+    spec = {"runners": [runner], "system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "kvm": False, "memoryMiB": 100,
+            "failover": "manual", "stopTimeoutSeconds": 5, "minHealthySeconds": 0}
+    wanted["vms"][name] = spec | fields
+    apply(alpha, wanted)
+    wait_for_state(alpha, f"{name}-0", "running")
+    return f"{VMS}/{name}-0"
+
+
+def eventually(command):
+    return alpha.wait_until_succeeds(command, timeout=MAX_WAIT)
+
+
+def ask(directory, commands):
+    alpha.succeed(f"cd {directory} && rm -f answer && printf '%s\\n' {shlex.quote(commands)} > .ask && chmod 644 .ask && mv .ask ask")
+    return eventually(f"cat {directory}/answer").strip()
+
+
+def script_of(attempts):
+    return "\n".join(f"if ({command}) > /dev/null 2>&1; then echo {name}; fi" for name, command in attempts.items())
+
+
+def reached(directory, attempts):
+    return set(ask(directory, script_of(attempts)).split())
+
+
+def connect(address):
+    return f"socat -u OPEN:/dev/null {address}"
+
+
+def open_tap(name):
+    return f"""perl -e 'open(T, "+<", "/dev/net/tun") and ioctl(T, 0x400454ca, $_ = pack("Z16 s x22", "{name}", {TAP_FLAGS})) or die'"""
+
+
+def restart(name):
+    alpha.succeed(f"blixard vm stop {name} --wait", f"blixard vm start {name}", timeout=MAX_WAIT)
+    wait_for_state(alpha, f"{name}-0", "running")
+
+
+def wait_for_explanation(name, text):
+    wait_for(f"explain to say {text!r}", lambda: alpha.succeed(f"blixard explain {name} --json"), lambda said: text in said)
+
+
+def doctor():
+    findings = json.loads(alpha.execute("blixard doctor --json")[1])["findings"]
+    return [finding for finding in findings if finding["check"] == "confinement" and finding["severity"] != "ok"]
+
+
+with subtest("two VMs run, and each can use what it declares"):
+    wait_for_cluster([alpha])
+    wanted = manifest(alpha)
+    alpha.succeed(
+        "install -d -m 755 /run/secrets.d/1 /srv/photos /srv/own /srv/alias /srv/disks && ln -s secrets.d/1 /run/secrets",
+        "for name in db web spare; do echo $name | install -m 440 -g kvm /dev/stdin /run/secrets/$name; done",
+        "echo x | tee /srv/photos/one /srv/own/one && chmod 644 /srv/*/one && mount --bind /var/lib/blixard /srv/alias",
+        "install -m 600 -o blixard-vm /etc/hostname /srv/disks/db.img",
+        "systemd-run --unit database socat UNIX-LISTEN:/run/database.sock,fork,mode=666 /dev/null",
+    )
+    db_runner = add_runner("db", f"{VOLUME}; cat /srv/disks/db.img", credentials="#: key /run/secrets/db", saved_files="")
+    db = declare("db", db_runner, diskMiB=4, needs=["file:/run/secrets/db"])
+    web_runner = add_runner("web", VOLUME, "-fsdev local,id=own,path=/srv/own,readonly=on,security_model=none",
+                            shutdown='[ -e on-stop ] && PATH=$PATH:/usr/bin sh on-stop > stopped; kill "$MAINPID"', credentials="#: key /run/secrets/web")
+    web = declare("web", web_runner, diskMiB=4, needs=["file:/run/secrets/web"])
+    own = {"volume": ": >> data.img", "share": "cat /srv/own/one", "secret": "grep key credentials.disk", "tap": open_tap("vm-web")}
+    assert reached(web, own) == set(own)
+    assert not doctor(), doctor()
+
+    ask(db, "echo x > /tmp/of-db; echo x > /dev/shm/of-db; ipcmk -M 12288 -p 666; socat ABSTRACT-LISTEN:of-db,fork /dev/null &")
+    pid = process(alpha, "db-0").split()[0]
+    FILES = {"volume": f": < {db}/data.img", "control-socket": connect(f"UNIX-CONNECT:{db}/qmp.sock"), "secret": ": < /run/secrets/db",
+             "volume-by-bind-mount": ": < /srv/alias/vms/db-0/data.img", "disk": ": < /srv/disks/db.img",
+             "manifest": ": < /etc/blixard/manifest.json"}
+    HOST = {"host-file": ": < /srv/photos/one", "host-socket": connect("UNIX-CONNECT:/run/database.sock"),
+            "dbus": "test -w /run/dbus/system_bus_socket", "nix-daemon": "test -w /nix/var/nix/daemon-socket/socket",
+            "systemd": "test -w /run/systemd/notify"}
+    PROCESSES = {"memory": f": < /proc/{pid}/mem", "volume-by-process": f": < /proc/{pid}/cwd/data.img", "signal": f"kill -0 {pid}",
+                 "temporary-file": f": < /proc/{pid}/root/tmp/of-db", "abstract-socket": connect("ABSTRACT-CONNECT:of-db")}
+    OTHERS = {"shared-memory": ": < /dev/shm/of-db", "ipc": "ipcs -m | grep -w 12288", "tap": open_tap("vm-db")}
+    ALL = FILES | HOST | PROCESSES | OTHERS
+    assert reached(db, PROCESSES | OTHERS) == set(PROCESSES | OTHERS), "an attempt fails even for its owner"
+
+with subtest("an instance, its shutdown script, a task and a test copy reach nothing else"):
+    assert reached(web, ALL) == set()
+    assert "CapPrm:\t0000000000000000" in ask(web, "cat /proc/self/status")
+
+    # It may signal, because that is how it stops its own hypervisor.
+    on_stop = {name: command for name, command in (FILES | HOST | PROCESSES).items() if name != "abstract-socket"}
+    ask(web, f"printf '%s\\n' {shlex.quote(script_of(on_stop))} > on-stop")
+    restart("web")
+    assert alpha.succeed(f"cat {web}/stopped; rm {web}/on-stop").split() == ["signal"]
+
+    job = run_task(alpha, add_stand_in_runner(alpha, "job", "qemu", ANSWER))
+    eventually(f"test -d /var/lib/blixard/tasks/{job}")
+    assert reached(f"/var/lib/blixard/tasks/{job}", ALL) == set()
+    alpha.succeed(f"blixard task cancel {job}")
+    sockets = shlex.quote(script_of({name: HOST[name] for name in ["dbus", "nix-daemon"]}))
+    assert alpha.succeed(f"blixard task run --memory 32M --wait -- sh -c {sockets} 2>/dev/null", timeout=MAX_WAIT) == ""
+
+    alpha.succeed("mkfifo /run/keys; systemd-run --collect --unit try sh -c 'exec blixard vm try web 0<> /run/keys'")
+    copy = eventually(f"dirname $(ls {VMS}/.trials/*/vm/qmp.sock)").strip()
+    assert reached(copy, ALL | {"original": f": < {web}/data.img"}) == set()
+    alpha.succeed("systemctl stop try")
+
+with subtest("other members of the group kvm cannot read saved files"):
+    alpha.fail(f"runuser -u nobody -g kvm -- cat {db}/.saved-files")
+    alpha.succeed(f"setpriv --regid blixard --groups kvm --bounding-set -all cat {db}/.saved-files > /dev/null")
+
+with subtest("a runner with unknown paths sees the host, without Blixard's data, other VMs and their secrets"):
+    free = declare("free", add_runner("free", "words=$(cat /srv/photos/one)"))
+    assert reached(free, ALL | {"spare": ": < /run/secrets/spare"}) == {*HOST, "spare"}
+    # As sops-nix does at a switch.
+    alpha.succeed("cp -a /run/secrets.d/1 /run/secrets.d/2 && ln -sfn secrets.d/2 /run/secrets")
+    assert reached(free, {"renewed": ": < /run/secrets/db", "directly": ": < /run/secrets.d/2/db"}) == set()
+    wait_for_explanation("free", "because its runner uses '$(cat /srv/photos/one)'")
+    assert [finding["found"].split(":")[0] for finding in doctor()] == ["free-0"], doctor()
+
+with subtest("a file that a runner creates opens its directory, without the disks of other VMs, and only until a restart"):
+    drop_in = "/run/systemd/system/blixard-vm@log-0.service.d"
+    alpha.succeed(f"mkdir -p {drop_in} && printf '[Service]\\nReadWritePaths=/srv/disks\\n' > {drop_in}/grant.conf",
+                  "systemctl daemon-reload; chown blixard-vm /srv/disks; touch '/srv/disks/my disk.img'")
+    log = declare("log", add_runner("log", "ls '/srv/disks/my disk.img' /dev/pts/ptmx", "-D /srv/disks/log.txt"))
+    assert reached(log, ALL | {"directory": ": > /srv/disks/new"}) == {"directory"}
+    wait_for_explanation("log", "sees the directory /srv/disks")
+    restart("log")
+    assert reached(log, {"log": ": >> /srv/disks/log.txt", "beside": ": < /srv/disks/new"}) == {"log"}
+
+with subtest("a link of one hypervisor does not close the volume of another VM"):
+    ask(free, VOLUME)
+    ask(db, f"ln -s {free}/data.img bait")
+    restart("free")
+    assert reached(free, {"volume": ": >> data.img"}) == {"volume"}
+    ask(db, "rm bait")
+
+with subtest("a guest with user networking follows the host's resolver, and its checked address is no way to the host's ports"):
+    slirp = declare("slirp", add_runner("slirp", "", "-netdev user,id=net,hostfwd=tcp::8080-:80"))
+    alpha.succeed("echo 'nameserver 192.0.2.53' > /etc/resolv.new && chmod 644 /etc/resolv.new && mv /etc/resolv.new /etc/resolv.conf")
+    assert "192.0.2.53" in ask(slirp, "cat /etc/resolv.conf")
+    assert reached(slirp, ALL) == set()
+    wait_for_explanation("slirp", "loopback")
+    assert any("loopback" in finding["found"] for finding in doctor()), doctor()
+
+    alpha.succeed("systemd-run --unit local socat TCP-LISTEN:5432,fork,reuseaddr 'SYSTEM:touch /run/reached'")
+    for ip in ["127.0.0.1", "192.168.1.1"]:
+        wanted["vms"]["slirp"]["live"] = f"tcp://{ip}:8080"
+        apply(alpha, wanted)
+        eventually(f"(! blixard ssh --port 5432 nobody@slirp true) 2>&1 | grep \"{ip} is not the guest's own address\"")
+    alpha.fail("test -e /run/reached")
+
+with subtest("a link of a hypervisor fails the backup and the start, until root owns it"):
+    alpha.succeed("install -d -m 700 /srv/backup", "install -m 600 -o blixard-vm /dev/null /srv/disks/extra.img",
+                  "truncate -s 4M /srv/disks/extra.img")
+    ask(web, "ln -s /srv/disks/extra.img extra.img; ln -s ../db-0/data.img stolen.img")
+    remedy = f"chown -h root {web}/extra.img"
+    assert any(remedy in finding["fix"] and finding["severity"] == "fault" for finding in doctor()), doctor()
+    alpha.succeed("blixard vm stop web --wait", timeout=MAX_WAIT)
+    assert f"chown -h root {web}/" in alpha.fail("blixard volume backup web --to /srv/backup 2>&1", timeout=MAX_WAIT)
+
+    alpha.succeed(f"ln -s /gone {web}/dangling.img && chown -h blixard-vm {web}/dangling.img && {remedy} {web}/stolen.img")
+    assert "dangling.img" in alpha.fail("blixard volume backup web --to /srv/backup 2>&1", timeout=MAX_WAIT)
+    alpha.succeed(f"rm {web}/dangling.img && chown -h blixard-vm {web}/extra.img {web}/stolen.img")
+
+    alpha.succeed("blixard vm start web")
+    eventually(f"blixard logs web | grep '{web}/.*img'")
+    alpha.succeed(f"{remedy} {web}/stolen.img")
+    eventually("blixard logs web | grep 'belongs to Blixard or to another VM'")
+    assert "another VM" in alpha.fail("blixard volume backup web --to /srv/backup 2>&1", timeout=MAX_WAIT)
+
+    alpha.succeed(f"rm {web}/stolen.img")
+    restart("web")
+    assert reached(web, {"linked": ": < extra.img", "beside": FILES["disk"]}) == {"linked"}
+    alpha.succeed("blixard vm stop web --wait", "blixard volume backup web --to /srv/backup", "blixard vm start web", timeout=MAX_WAIT)
+
+with subtest("a hypervisor that names the control socket of another VM cannot have that VM paused"):
+    thief = f"exec /usr/bin/tail -f /dev/null -- -qmp unix:{db}/qmp.sock 2> /dev/null"
+    declare("thief", add_stand_in_runner(alpha, "thief", "qemu", thief))
+    alpha.fail("blixard vm pause thief", timeout=MAX_WAIT)
+    alpha.succeed("journalctl --unit blixard-pause@thief-0 | grep 'served by another unit'")
+
+with subtest("a layer that the host denies is skipped and reported, and without it the attempts succeed"):
+    for setting, opened, explanation in [
+        ("CapabilityBoundingSet=~CAP_SYS_ADMIN", FILES | HOST, "denies it a root directory"),
+        ("SystemCallFilter=~landlock_create_ruleset", PROCESSES, "denies Landlock"),
+    ]:
+        drop_in = "/run/systemd/system/blixard-vm@web-0.service.d"
+        alpha.succeed(f"mkdir -p {drop_in} && printf '[Service]\\n{setting}\\n' > {drop_in}/deny.conf && systemctl daemon-reload")
+        restart("web")
+        assert reached(web, ALL) == set(opened)
+        wait_for_explanation("web", explanation)
+        assert any(explanation in finding["found"] for finding in doctor()), doctor()
+
+with subtest("a VM that an older release has started is reported"):
+    alpha.succeed("sed -i 's/,\"is_confined\":true//' /run/blixard/vms/db-0.run")
+    wait_for_explanation("db", "a release without confinement")
