@@ -178,6 +178,7 @@ impl ConsoleService {
             }
             is_open
         });
+
         let pending = std::mem::take(&mut self.pending);
         for (connection, events) in pending.into_iter().zip(&own[1..]) {
             if events.is_empty() {
@@ -186,6 +187,7 @@ impl ConsoleService {
                 eprintln!("blixard consoles: console request failed: {error}");
             }
         }
+
         if own[0].contains(PollFlags::IN)
             && let Ok((connection, _)) = self.listener.accept()
         {

@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(
             removed_by(RunDir::end_placement),
             "addresses alive awaits-mirror backup-hold booted cleaned clock-behind control-lock disk-error disk-full \
-             disk-io ends failing hold image-faults login opened paused powered-off readiness switch thaw"
+             disk-io ends failing gaps hold image-faults login opened paused powered-off readiness switch thaw"
         );
     }
 }

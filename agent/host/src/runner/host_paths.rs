@@ -309,7 +309,7 @@ fn assigns_path(word: &str) -> bool {
     assigned_variable(word).is_some_and(|name| name != "PATH" && word[name.len()..].starts_with("=/"))
 }
 
-/// Returns whether a name in a word starts with an expansion, and goes on after it.
+/// Returns whether a name in a word starts with an expansion, and continues after it.
 fn continues_expansion(word: &str) -> bool {
     let mut following = word.match_indices(EXPANSION).filter_map(|(at, _)| word[at + 1..].chars().next());
     following.any(|next| next != '/' && !POSSIBLE_ENDS.contains(&next))

@@ -85,7 +85,7 @@ fn the_paths_are_unknown_if_a_program_or_a_value_may_have_others() {
         ("base=/srv/a; cp $base.img .", "", "uses '$….img'"),
         ("until [ -S /run/tpm ]; do sleep 1; done", "", "looks for /run/tpm, which may appear after its start"),
         ("", "-chardev socket,path=a,reconnect-ms=1", "uses 'socket,path=a,reconnect-ms=1'"),
-        ("", "-drive file=a.img", "has a disk without format=raw: file=a.img"),
+        ("", "-drive file=a.img", "has a disk without format=raw: 'file=a.img'"),
         ("cat /srv/a/../b", "", "uses /srv/a/../b"),
         ("trap 'cleanup' EXIT", "", "runs cleanup"),
         ("", "-drive format=raw,file=$CREDENTIALS_DIRECTORY/a", "uses '$CREDENTIALS_DIRECTORY'"),
