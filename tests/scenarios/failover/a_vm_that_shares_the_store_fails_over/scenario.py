@@ -68,7 +68,10 @@ with subtest("a macvtap is created on the host that has its link, without IPv6")
     assert (shown["node"], shown["failover"]) == ("beta", "automatic"), shown
     assert "macvtap mode bridge" in beta.succeed("ip -details link show vm-edge-0")
     assert beta.succeed("ip -6 address show dev vm-edge-0") == ""
-    assert beta.succeed("stat -c %U /dev/tap$(cat /sys/class/net/vm-edge-0/ifindex)") == "blixard-vm\n"
+    owner, mode, group = beta.succeed("stat -c '%U %a %g' /dev/tap$(cat /sys/class/net/vm-edge-0/ifindex)").split()
+    groups = beta.succeed(f"grep Groups: /proc/{process(beta, 'edge-0').split()[0]}/status").split()
+    assert (owner, mode) == ("root", "660") and group in groups, groups
+    beta.fail(f"getent group {group}")
 
 with subtest("the macvtap is recreated after a crash of the VM"):
     before = macvtap_index()

@@ -58,7 +58,7 @@ with subtest("a browser that connects without TLS gets an explanation"):
 
 with subtest("each check runs on each host"):
     seen = findings()
-    assert len({(found["host"], found["check"]) for found in seen}) == 3 * 19, seen
+    assert len({(found["host"], found["check"]) for found in seen}) == 3 * 20, seen
     assert "; 8.0 s is normal" in row(seen, "check", "lease")["found"], seen
     said = leader.execute("blixard doctor")[1]
     assert "alpha, beta, gamma: no watchdog is configured" in said, said

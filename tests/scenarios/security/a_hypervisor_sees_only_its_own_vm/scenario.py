@@ -1,10 +1,12 @@
-"""The runners of an instance, a task and a test copy reach nothing of another VM, and each layer is what prevents a part of that."""
+"""The runners of an instance, a task and a test copy reach nothing of another VM, and each layer is needed for that."""
 
 VMS = "/var/lib/blixard/vms"
-# Runs the file `ask` of its directory in the hypervisor's place, and writes the output to `answer`.
-ANSWER = "PATH=$PATH:/usr/bin; while :; do if [ -e ask ]; then sh ask > part 2>&1; rm -f ask; mv part answer; fi; sleep 0.05; done"
-QEMU = "exec /usr/bin/qemu-system-x86_64 -accel tcg,tb-size=8 -m 16 -S -nodefaults -display none -qmp unix:qmp.sock,server,nowait"
+# Serves a shell in the hypervisor's place.
+ANSWER = "PATH=$PATH:/usr/bin; socat -t 60 UNIX-LISTEN:ask.sock,unlink-early,fork EXEC:sh,stderr"
+QEMU = ("exec /usr/bin/qemu-system-x86_64 -accel tcg,tb-size=8 -m 16 -S -nodefaults -display none "
+        "-qmp unix:qmp.sock,server,nowait")
 VOLUME = "[ -e data.img ] || { echo rows > data.img; truncate -s 4M data.img; }"
+TUNSETIFF = 0x400454CA
 TAP_FLAGS = 0x5102
 
 
@@ -29,8 +31,8 @@ def eventually(command):
 
 
 def ask(directory, commands):
-    alpha.succeed(f"cd {directory} && rm -f answer && printf '%s\\n' {shlex.quote(commands)} > .ask && chmod 644 .ask && mv .ask ask")
-    return eventually(f"cat {directory}/answer").strip()
+    script = shlex.quote(f"{{\n{commands}\n}} < /dev/null")
+    return eventually(f"cd {directory} && printf '%s\\n' {script} | socat -t 60 - UNIX-CONNECT:ask.sock").strip()
 
 
 def script_of(attempts):
@@ -46,7 +48,8 @@ def connect(address):
 
 
 def open_tap(name):
-    return f"""perl -e 'open(T, "+<", "/dev/net/tun") and ioctl(T, 0x400454ca, $_ = pack("Z16 s x22", "{name}", {TAP_FLAGS})) or die'"""
+    attach = f'ioctl(T, {TUNSETIFF}, $_ = pack("Z16 s x22", "{name}", {TAP_FLAGS}))'
+    return f"""perl -e 'open(T, "+<", "/dev/net/tun") and {attach} or die'"""
 
 
 def restart(name):
@@ -76,22 +79,26 @@ with subtest("two VMs run, and each can use what it declares"):
     db_runner = add_runner("db", f"{VOLUME}; cat /srv/disks/db.img", credentials="#: key /run/secrets/db", saved_files="")
     db = declare("db", db_runner, diskMiB=4, needs=["file:/run/secrets/db"])
     web_runner = add_runner("web", VOLUME, "-fsdev local,id=own,path=/srv/own,readonly=on,security_model=none",
-                            shutdown='[ -e on-stop ] && PATH=$PATH:/usr/bin sh on-stop > stopped; kill "$MAINPID"', credentials="#: key /run/secrets/web")
+                            shutdown='[ -e on-stop ] && PATH=$PATH:/usr/bin sh on-stop > stopped; kill "$MAINPID"',
+                            credentials="#: key /run/secrets/web")
     web = declare("web", web_runner, diskMiB=4, needs=["file:/run/secrets/web"])
-    own = {"volume": ": >> data.img", "share": "cat /srv/own/one", "secret": "grep key credentials.disk", "tap": open_tap("vm-web")}
+    own = {"volume": ": >> data.img", "share": "cat /srv/own/one", "secret": "grep key credentials.disk",
+           "tap": open_tap("vm-web")}
     assert reached(web, own) == set(own)
     assert not doctor(), doctor()
 
-    ask(db, "echo x > /tmp/of-db; echo x > /dev/shm/of-db; ipcmk -M 12288 -p 666; socat ABSTRACT-LISTEN:of-db,fork /dev/null &")
+    ask(db, "echo x > /tmp/of-db; echo x > /dev/shm/of-db; ipcmk -M 12288 -p 666")
+    ask(db, "socat ABSTRACT-LISTEN:of-db,fork /dev/null > /dev/null 2>&1 &")
     pid = process(alpha, "db-0").split()[0]
-    FILES = {"volume": f": < {db}/data.img", "control-socket": connect(f"UNIX-CONNECT:{db}/qmp.sock"), "secret": ": < /run/secrets/db",
-             "volume-by-bind-mount": ": < /srv/alias/vms/db-0/data.img", "disk": ": < /srv/disks/db.img",
-             "manifest": ": < /etc/blixard/manifest.json"}
+    FILES = {"volume": f": < {db}/data.img", "control-socket": connect(f"UNIX-CONNECT:{db}/qmp.sock"),
+             "secret": ": < /run/secrets/db", "volume-by-bind-mount": ": < /srv/alias/vms/db-0/data.img",
+             "disk": ": < /srv/disks/db.img", "manifest": ": < /etc/blixard/manifest.json"}
     HOST = {"host-file": ": < /srv/photos/one", "host-socket": connect("UNIX-CONNECT:/run/database.sock"),
             "dbus": "test -w /run/dbus/system_bus_socket", "nix-daemon": "test -w /nix/var/nix/daemon-socket/socket",
             "systemd": "test -w /run/systemd/notify"}
-    PROCESSES = {"memory": f": < /proc/{pid}/mem", "volume-by-process": f": < /proc/{pid}/cwd/data.img", "signal": f"kill -0 {pid}",
-                 "temporary-file": f": < /proc/{pid}/root/tmp/of-db", "abstract-socket": connect("ABSTRACT-CONNECT:of-db")}
+    PROCESSES = {"memory": f": < /proc/{pid}/mem", "volume-by-process": f": < /proc/{pid}/cwd/data.img",
+                 "signal": f"kill -0 {pid}", "temporary-file": f": < /proc/{pid}/root/tmp/of-db",
+                 "abstract-socket": connect("ABSTRACT-CONNECT:of-db")}
     OTHERS = {"shared-memory": ": < /dev/shm/of-db", "ipc": "ipcs -m | grep -w 12288", "tap": open_tap("vm-db")}
     ALL = FILES | HOST | PROCESSES | OTHERS
     assert reached(db, PROCESSES | OTHERS) == set(PROCESSES | OTHERS), "an attempt fails even for its owner"
@@ -107,7 +114,6 @@ with subtest("an instance, its shutdown script, a task and a test copy reach not
     assert alpha.succeed(f"cat {web}/stopped; rm {web}/on-stop").split() == ["signal"]
 
     job = run_task(alpha, add_stand_in_runner(alpha, "job", "qemu", ANSWER))
-    eventually(f"test -d /var/lib/blixard/tasks/{job}")
     assert reached(f"/var/lib/blixard/tasks/{job}", ALL) == set()
     alpha.succeed(f"blixard task cancel {job}")
     sockets = shlex.quote(script_of({name: HOST[name] for name in ["dbus", "nix-daemon"]}))
@@ -148,9 +154,10 @@ with subtest("a link of one hypervisor does not close the volume of another VM")
     assert reached(free, {"volume": ": >> data.img"}) == {"volume"}
     ask(db, "rm bait")
 
-with subtest("a guest with user networking follows the host's resolver, and its checked address is no way to the host's ports"):
+with subtest("a guest with user networking follows the host's resolver, and its check opens no port of the host"):
     slirp = declare("slirp", add_runner("slirp", "", "-netdev user,id=net,hostfwd=tcp::8080-:80"))
-    alpha.succeed("echo 'nameserver 192.0.2.53' > /etc/resolv.new && chmod 644 /etc/resolv.new && mv /etc/resolv.new /etc/resolv.conf")
+    alpha.succeed("echo 'nameserver 192.0.2.53' > /etc/resolv.new && chmod 644 /etc/resolv.new",
+                  "mv /etc/resolv.new /etc/resolv.conf")
     assert "192.0.2.53" in ask(slirp, "cat /etc/resolv.conf")
     assert reached(slirp, ALL) == set()
     wait_for_explanation("slirp", "loopback")
@@ -185,7 +192,8 @@ with subtest("a link of a hypervisor fails the backup and the start, until root 
     alpha.succeed(f"rm {web}/stolen.img")
     restart("web")
     assert reached(web, {"linked": ": < extra.img", "beside": FILES["disk"]}) == {"linked"}
-    alpha.succeed("blixard vm stop web --wait", "blixard volume backup web --to /srv/backup", "blixard vm start web", timeout=MAX_WAIT)
+    alpha.succeed("blixard vm stop web --wait", "blixard volume backup web --to /srv/backup", "blixard vm start web",
+                  timeout=MAX_WAIT)
 
 with subtest("a hypervisor that names the control socket of another VM cannot have that VM paused"):
     thief = f"exec /usr/bin/tail -f /dev/null -- -qmp unix:{db}/qmp.sock 2> /dev/null"
@@ -199,7 +207,8 @@ with subtest("a layer that the host denies is skipped and reported, and without 
         ("SystemCallFilter=~landlock_create_ruleset", PROCESSES, "denies Landlock"),
     ]:
         drop_in = "/run/systemd/system/blixard-vm@web-0.service.d"
-        alpha.succeed(f"mkdir -p {drop_in} && printf '[Service]\\n{setting}\\n' > {drop_in}/deny.conf && systemctl daemon-reload")
+        alpha.succeed(f"mkdir -p {drop_in} && printf '[Service]\\n{setting}\\n' > {drop_in}/deny.conf",
+                      "systemctl daemon-reload")
         restart("web")
         assert reached(web, ALL) == set(opened)
         wait_for_explanation("web", explanation)
