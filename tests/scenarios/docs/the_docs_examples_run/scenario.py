@@ -19,7 +19,7 @@ SECRET = "/var/lib/secrets/blixard"  # as in the template
 OWN_SCENARIO = "docs/tutorials/getting-started.md"  # getting_started_works_as_written
 # A command → what this cluster lacks for it, and the test that runs the command instead.
 COVERED_ELSEWHERE = {
-    " --boot": ("a guest with a volume", "tests/scenarios/storage/a_copy_rehearses_an_update/scenario.py"),
+    " --boot": ("a guest with a volume", "tests/scenarios/storage/a_copy_opens_a_backup/scenario.py"),
     " --rehearse": ("a guest with a volume", "tests/scenarios/storage/a_copy_rehearses_an_update/scenario.py"),
     " --whole-disk": ("a disk with partitions", "tests/scenarios/images/an_imported_disk_and_an_installer_boot/scenario.py"),
     "api.blixard.invalid": ("a gRPC client", "tests/scenarios/security/a_stock_grpc_client_calls_the_api/scenario.py"),
