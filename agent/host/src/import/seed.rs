@@ -181,12 +181,16 @@ impl Seeder<'_> {
     fn spawn_child(&self, source: &Path, socket: UnixStream, supply: OwnedFd, messages: &File) -> io::Result<Child> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["gate", "seed", "--"]).arg(source).current_dir(self.directory);
-        command.env_clear().env("PATH", self.runner.seed_programs().unwrap_or_default());
+        let programs = self.runner.seed_programs().unwrap_or_default();
+        command.env_clear().env("PATH", &programs);
         command.stdin(OwnedFd::from(socket)).stdout(supply).stderr(messages.try_clone()?);
 
         let mut view = Confinement::of_system(self.owner.uid);
         for path in [Path::new(command.get_program()), self.directory, &self.directory.join(source)] {
             view.show(path);
+        }
+        for directory in std::env::split_paths(&programs) {
+            view.show(directory);
         }
         self.owner.run_as(|| view.enter().and_then(|_| command.spawn())).map_err(io::Error::other)?
     }

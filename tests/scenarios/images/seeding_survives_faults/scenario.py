@@ -1,6 +1,6 @@
 """Faults during a seeding or a reseed. A volume is complete or absent, and only a reseed that succeeds replaces it.
 
-The guest prints which disk it has booted from. The runner's `xz` does not exit while /srv/hold exists.
+The guest prints which disk it has booted from. The runner's `xz` does not exit while /srv/tools/hold exists.
 """
 
 from image_vms import boot_sector, image_manifest, write
@@ -12,7 +12,7 @@ hosts = [alpha, beta, gamma]
 power = Power(hosts)
 VM = "seeded-0"
 DIRECTORY = f"/var/lib/blixard/vms/{VM}"
-HELD_XZ = b'#!/bin/sh\n/usr/bin/xz "$@" || exit\n/usr/bin/tail --follow=name /srv/hold > /dev/null 2>&1\nexit 0\n'
+HELD_XZ = b'#!/bin/sh\n/usr/bin/xz "$@" || exit\n/usr/bin/tail --follow=name /srv/tools/hold > /dev/null 2>&1\nexit 0\n'
 IS_HELD = "pgrep -f '[/]srv/tools/xz'"
 FILLER = "/var/lib/blixard/filler"
 
@@ -53,7 +53,7 @@ def sectors(host):
 
 def begin_reseed(via, primary):
     """Starts a reseed that is held. Returns the job's id."""
-    primary.succeed("touch /srv/hold")
+    primary.succeed("touch /srv/tools/hold")
     (started,) = json.loads(via.succeed("blixard volume reseed seeded --restart --yes --no-wait --json"))["jobs"]
     primary.wait_until_succeeds(IS_HELD)
     return started["id"]
@@ -71,7 +71,7 @@ def wait_for_job(host, job):
 with subtest("a power cut during the seeding leaves no volume"):
     start_all()
     for host in hosts:
-        host.succeed("mkdir -m 755 /srv/tools; touch /srv/hold")
+        host.succeed("mkdir -m 755 /srv/tools; touch /srv/tools/hold")
         write(host, "/srv/tools/xz", HELD_XZ)
         host.succeed("chmod 755 /srv/tools/xz")
     wait_for_cluster(hosts)
@@ -91,7 +91,7 @@ with subtest("a stop ends the seeding"):
 
 with subtest("a full disk is reported, and the VM starts once there is room"):
     for host in hosts:
-        host.succeed("rm /srv/hold")
+        host.succeed("rm /srv/tools/hold")
     primary.succeed(f"fallocate -l $(($(df --output=avail -B1 /var/lib/blixard | tail -1) - (1 << 20))) {FILLER}")
     others[0].succeed("blixard vm start seeded")
     primary.wait_until_succeeds(f"blixard logs {VM} | grep 'cannot create root.img.*has only 0 MiB free'", timeout=MAX_WAIT)
@@ -124,7 +124,7 @@ with subtest("a reseed that is cancelled or killed changes nothing, and excludes
 with subtest("a reseed is refused if the source changes meanwhile"):
     job = begin_reseed(others[0], primary)
     change_source("third", primary)
-    primary.succeed("rm /srv/hold")
+    primary.succeed("rm /srv/tools/hold")
     assert wait_for_job(others[0], job)["state"] == "failed"
     assert sectors(primary) == before[1]
 
@@ -135,7 +135,7 @@ with subtest("a power cut during a reseed fails over to the old disk"):
     power.cut(primary)
     assert wait_for_boot(standby, []) == "first"
     primary.start()
-    primary.succeed("rm /srv/hold")
+    primary.succeed("rm /srv/tools/hold")
     primary, _ = wait_until_in_sync(hosts, VM)
     assert primary is standby
     wait_for("the cleanup after the power cut", lambda: status(primary)["volumeJobs"], lambda jobs: jobs == [])
@@ -146,7 +146,7 @@ with subtest("a reseed continues through a restart of the agent and a change of 
     earlier = boots(primary)
     job = begin_reseed(others[0], primary)
     lead_from(others[0], hosts)
-    primary.succeed("systemctl kill --signal KILL blixard; rm /srv/hold")
+    primary.succeed("systemctl kill --signal KILL blixard; rm /srv/tools/hold")
     assert wait_for_job(others[0], job)["state"] == "succeeded"
     assert wait_for_boot(primary, earlier) == "third"
 
@@ -166,7 +166,7 @@ with subtest("without a quorum, a reseed changes nothing"):
     job = begin_reseed(primary, primary)
     network.partition(*[[host.name] for host in hosts])
     wait_for("the fence", lambda: is_suspended(primary, VM), bool)
-    primary.succeed("rm /srv/hold")
+    primary.succeed("rm /srv/tools/hold")
     assert "no quorum" in wait_for_job(primary, job)["message"]
     network.heal()
     assert wait_until_in_sync(hosts, VM)[0] is primary
