@@ -124,7 +124,7 @@ impl HostPaths {
 
     fn add_path(&mut self, path: &str) {
         let is_url = path.starts_with("//");
-        if !path.contains('/') || is_url || SYSTEM_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
+        if !path.contains('/') || is_url || is_in_every_view(path) {
             return;
         }
 
@@ -315,10 +315,10 @@ fn continues_expansion(word: &str) -> bool {
     following.any(|next| next != '/' && !POSSIBLE_ENDS.contains(&next))
 }
 
-/// Returns the absolute path that a command tests.
+/// Returns the path of the host that a command tests.
 fn tested_path(command: &SimpleCommand) -> Option<&String> {
     let arguments = command.words.iter().skip(program_position(&command.words) + 1);
-    let mut paths = arguments.filter(|argument| argument.starts_with('/'));
+    let mut paths = arguments.filter(|argument| argument.starts_with('/') && !is_in_every_view(argument));
     if is_listed("[ [[ test", program_name(command)) { paths.next() } else { None }
 }
 
@@ -351,6 +351,10 @@ fn assigned_variables(command: &SimpleCommand) -> Vec<&str> {
 fn assigned_variable(word: &str) -> Option<&str> {
     let (name, _) = word.split_once('=')?;
     name.chars().all(is_in_name).then_some(name)
+}
+
+fn is_in_every_view(path: &str) -> bool {
+    SYSTEM_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
 fn is_listed(list: &str, name: &str) -> bool {

@@ -91,7 +91,7 @@ fn the_paths_are_unknown_if_a_program_or_a_value_may_have_others() {
         ("", "-drive format=raw,file=$CREDENTIALS_DIRECTORY/a", "uses '$CREDENTIALS_DIRECTORY'"),
         ("", "-drive \"format=raw,file=`cat disk`\"", "uses '$(cat disk)'"),
         ("", "-drive file=/srv/$HOSTNAME.img", "uses '/srv/$….img'"),
-        ("", "-drive file=a.qcow2", "uses file=a.qcow2"),
+        ("", "-drive file=a.qcow2", "uses 'file=a.qcow2'"),
         ("", "-fsdev local,path=/", "uses /"),
     ] {
         let found = paths_of(pre_start, arguments).unknown.map(|unknown| unknown.to_string());
@@ -112,6 +112,7 @@ fn the_shutdown_script_adds_its_paths_and_leaves_them_known_unless_it_depends_on
         ("exec /srv/hooks/stop", Some(UnknownPaths::Program("/srv/hooks/stop".into()))),
         ("[ -e /srv/quick ] || sync", Some(UnknownPaths::Late("/srv/quick".into()))),
         ("[ -S /run/fc.sock ] || exit", None),
+        ("while [ -d /proc/$MAINPID ]; do sleep 1; done", None),
     ] {
         let files =
             [(RUN_PROGRAM, "#!/bin/sh\nexec firecracker --api-sock /run/fc.sock"), ("bin/microvm-shutdown", script)];
