@@ -76,7 +76,8 @@ with subtest("two VMs run, and each can use what it declares"):
         "install -m 600 -o blixard-vm /etc/hostname /srv/disks/db.img",
         "systemd-run --unit database socat UNIX-LISTEN:/run/database.sock,fork,mode=666 /dev/null",
     )
-    db_runner = add_runner("db", f"{VOLUME}; cat /srv/disks/db.img", credentials="#: key /run/secrets/db", saved_files="")
+    db_start = f"{VOLUME}; cat /srv/disks/db.img; /usr/bin/socat ABSTRACT-LISTEN:of-db,fork /dev/null &"
+    db_runner = add_runner("db", db_start, credentials="#: key /run/secrets/db", saved_files="")
     db = declare("db", db_runner, diskMiB=4, needs=["file:/run/secrets/db"])
     web_runner = add_runner("web", VOLUME, "-fsdev local,id=own,path=/srv/own,readonly=on,security_model=none",
                             shutdown='[ -e on-stop ] && PATH=$PATH:/usr/bin sh on-stop > stopped; kill "$MAINPID"',
@@ -88,7 +89,7 @@ with subtest("two VMs run, and each can use what it declares"):
     assert not doctor(), doctor()
 
     ask(db, "echo x > /tmp/of-db; echo x > /dev/shm/of-db; ipcmk -M 12288 -p 666")
-    ask(db, "socat ABSTRACT-LISTEN:of-db,fork /dev/null > /dev/null 2>&1 &")
+    eventually("grep @of-db /proc/net/unix")
     pid = process(alpha, "db-0").split()[0]
     FILES = {"volume": f": < {db}/data.img", "control-socket": connect(f"UNIX-CONNECT:{db}/qmp.sock"),
              "secret": ": < /run/secrets/db", "volume-by-bind-mount": ": < /srv/alias/vms/db-0/data.img",
