@@ -4,6 +4,7 @@
   imports = [
     ./host/adopted.nix
     ./host/agent.nix
+    ./host/amendments.nix
     ./cluster/assertions.nix
     ./host/backups.nix
     ./host/bridges.nix
@@ -17,12 +18,14 @@
     ./host/firewall.nix
     ./cluster/firewalls.nix
     ./host/forwarding.nix
+    ./cluster/identities.nix
     ./cluster/images.nix
     ./host/interface-names.nix
     ./host/macvtap.nix
     ./cluster/manifest.nix
     ./cluster/networks.nix
     ./host/package.nix
+    ./cluster/parts.nix
     ./host/pinned.nix
     ./cluster/private-networks.nix
     ./host/relay.nix

@@ -1,15 +1,9 @@
-# Build-time assertions that reject a VM that would fail on some host, and VMs that would conflict with each other.
+# Build-time assertions that reject a VM that would fail on some host.
 { config, lib, ... }:
 let
   inherit (lib)
     all
-    concatLists
-    concatMap
-    concatMapStringsSep
     elem
-    filterAttrs
-    genList
-    groupBy
     hasInfix
     hasPrefix
     head
@@ -18,15 +12,10 @@ let
     ;
   cfg = config.services.blixard;
   hypervisors = import ../lib/hypervisors.nix;
-  replica = import ../guest/replica.nix { inherit lib; };
-
-  imageDevices = import ../image/devices.nix { inherit lib; };
+  eachVm = import ../lib/each-vm.nix cfg;
   pciAddress = import ../lib/pci-address.nix { inherit lib; };
   shareRefusals = import ./share-refusals.nix { inherit lib; };
   commonAddresses = import ../guest/common-addresses.nix { inherit lib; };
-
-  vms = if cfg.vms == null then { } else cfg.vms;
-  guests = filterAttrs (_: vm: vm.config != null) vms;
 
   isLabel = name: builtins.match "[a-z0-9]([a-z0-9-]{0,55}[a-z0-9])?" name != null;
 
@@ -354,113 +343,9 @@ let
         '';
       }
     ];
-
-  # Any two VMs may share a host, and all VMs may share a network.
-  identities = concatLists (
-    mapAttrsToList (
-      name: vm: genList (k: replica name vm k // { inherit (vm) host; }) vm.replicas
-    ) guests
-  );
-  imageIdentities = concatLists (
-    mapAttrsToList (
-      name: vm:
-      genList (k: {
-        inherit (vm) host;
-        hostName = "${name}-${toString k}";
-        interfaces = imageDevices.interfaces name vm.image k;
-      }) vm.replicas
-    ) (filterAttrs (_: vm: vm.image != null) vms)
-  );
-  interfaces = concatMap (
-    identity:
-    map (
-      interface:
-      interface
-      // {
-        inherit (identity) host;
-        vm = identity.hostName;
-      }
-    ) identity.interfaces
-  ) (identities ++ imageIdentities);
-  links = lib.filter (interface: interface.type != "user") interfaces;
-  linksByName = groupBy (interface: interface.id) links;
-  # VMs that are pinned to different hosts cannot collide.
-  mayCollide =
-    interface:
-    interface.host == null
-    || lib.any (
-      other:
-      other.vm != interface.vm
-      && elem other.host [
-        null
-        interface.host
-      ]
-    ) linksByName.${interface.id};
-  taken =
-    what: fix: of: owners:
-    mapAttrsToList (
-      value: same:
-      let
-        names = lib.unique (map (owner: owner.vm or owner.hostName) same);
-        verb = if length names == 1 then "repeats the" else "have the same";
-      in
-      {
-        assertion = length same == 1;
-        message = ''
-          services.blixard.vms: ${lib.concatStringsSep " and " names} ${verb} ${what}, ${value}.
-          ${fix}
-        '';
-      }
-    ) (groupBy (owner: builtins.unsafeDiscardStringContext (toString (of owner))) owners);
-
-  # These serve vsock on a socket in the VM's own directory.
-  hasPrivateVsock =
-    identity:
-    elem identity.hypervisor [
-      "cloud-hypervisor"
-      "firecracker"
-    ];
-
-  apart = concatLists [
-    (taken "MAC address"
-      "Replica K adds K to the guest's mac: reserve one consecutive address for each replica."
-      (interface: lib.toLower interface.mac)
-      interfaces
-    )
-    (taken "tap" "Give their interfaces different ids." (interface: interface.id) (
-      lib.filter mayCollide links
-    ))
-    (taken "share socket" "Give their shares different tags." (share: share.socket) (
-      concatMap (
-        identity:
-        map (share: share // { vm = identity.hostName; }) (
-          lib.filter (share: share.proto == "virtiofs") identity.shares
-        )
-      ) identities
-    ))
-    (taken "vsock CID"
-      "Replica K adds K to the guest's microvm.vsock.cid: reserve one consecutive CID for each replica."
-      (identity: identity.vsock.cid)
-      (lib.filter (identity: identity.vsock.cid != null && !hasPrivateVsock identity) identities)
-    )
-    (taken "runner" "List every runner once." (owner: owner.runner) (
-      concatLists (
-        mapAttrsToList (
-          vm: spec:
-          lib.imap0 (k: runner: {
-            inherit runner;
-            vm = "${vm}-${toString k}";
-          }) (lib.optionals spec.stated.runners spec.runners)
-        ) vms
-      )
-    ))
-  ];
-  sound = all (assertion: assertion.assertion);
-  each = concatLists (mapAttrsToList ofVm vms);
 in
 {
-  # Identities are compared only if every VM is valid on its own.
-  config = lib.mkIf (cfg.enable or true) {
-    assertions = each ++ lib.optionals (sound each) apart;
-  };
+  services.blixard.ownParts = eachVm (
+    name: vm: { refusals = lib.catAttrs "message" (lib.filter (each: !each.assertion) (ofVm name vm)); }
+  );
 }

@@ -1,4 +1,4 @@
-# Reports addresses, host ports and PCI devices that two VMs cannot share. assertions.nix compares their identities.
+# Reports addresses, host ports and PCI devices that two VMs cannot share. identities.nix compares their identities.
 { config, lib, ... }:
 let
   inherit (lib) concatMap filter;
@@ -6,10 +6,11 @@ let
   inherit (import ../lib/ranges.nix { inherit lib; }) plainAddresses singleAddresses split;
   inherit (import ../lib/private-networks.nix { inherit lib; }) bridgeOf;
   inherit (import ../lib/ports.nix { inherit lib; }) overlap;
+  eachVm = import ../lib/each-vm.nix cfg;
   ofEachVm =
     claimsOf:
     lib.concatLists (
-      lib.mapAttrsToList (name: vm: map (claim: claim // { inherit name vm; }) (claimsOf name vm)) cfg.vms
+      lib.mapAttrsToList (name: vm: map (claim: claim // { inherit name; }) (claimsOf vm)) cfg.summaries
     );
   # Compares only claims with the same key, because a VM may have thousands.
   pairs =
@@ -22,7 +23,7 @@ let
     ) claims;
 
   # The cluster identifies a VM by its declared addresses, so these are unique across all LANs.
-  addresses = ofEachVm (
+  staticAddressesOf =
     name: vm:
     let
       configured = lib.optionals (vm.config != null) (
@@ -38,8 +39,8 @@ let
     map (ip: {
       inherit ip lans;
       isDeclared = lib.elem ip declared;
-    }) (lib.unique (own ++ declared))
-  );
+    }) (lib.unique (own ++ declared));
+  addresses = ofEachVm (vm: vm.staticAddresses);
   # lib.mkManifest has no host settings, so there the default bridge may be any.
   isDefault = lan: cfg.settings.vms.bridge or lan == lan;
   isOn =
@@ -77,7 +78,7 @@ let
         Use an address outside the range, or remove it from the guest to get one from the cluster.
       '';
     }) (filter (range: split [ claim.ip ] range != null) (lib.concatLists (lib.attrValues networks)));
-  floating = filter (published: published.address != null) (ofEachVm (_: vm: vm.service.publish));
+  floating = filter (published: published.address != null) (ofEachVm (vm: vm.service.publish or [ ]));
   ofFloating =
     claim:
     map (published: {
@@ -92,16 +93,17 @@ let
     ++ concatMap (claim: ofRanges claim ++ ofFloating claim) addresses
   );
 
-  forwardedPorts = ofEachVm (
-    _: vm:
+  forwardedPortsOf =
+    vm:
     map (forward: {
       inherit (forward.host) address port;
       inherit (vm) host requires;
+      inherit (vm.placement) antiAffinity;
       protocol = forward.proto;
-    }) (filter (forward: forward.from == "host") vm.evaluated.config.microvm.forwardPorts or [ ])
-  );
+    }) (filter (forward: forward.from == "host") vm.evaluated.config.microvm.forwardPorts or [ ]);
+  forwardedPorts = ofEachVm (vm: vm.forwardedPorts);
   publishedPorts = ofEachVm (
-    _: vm:
+    vm:
     concatMap (
       published:
       map (port: {
@@ -111,12 +113,12 @@ let
         host = null;
         requires = { };
       }) (filter (overlap published.port) (lib.unique (lib.catAttrs "port" forwardedPorts)))
-    ) (filter (published: published.address == null) vm.service.publish)
+    ) (filter (published: published.address == null) vm.service.publish or [ ])
   );
   overlaps =
     wildcards: a: b:
     a == b || lib.elem a wildcards || lib.elem b wildcards;
-  avoids = a: b: lib.elem b.name a.vm.placement.antiAffinity && !(a ? guestPort || b ? guestPort);
+  avoids = a: b: !(a ? guestPort || b ? guestPort) && lib.elem b.name a.antiAffinity;
   sharePort =
     a: b:
     a.protocol == b.protocol
@@ -131,11 +133,17 @@ let
   '') (pairs (claim: toString claim.port) sharePort (forwardedPorts ++ publishedPorts));
 
   # Only a warning, because two VMs may take turns.
-  devices = ofEachVm (_: vm: map (address: { inherit address; }) vm.uses.pci or [ ]);
+  devices = ofEachVm (
+    vm:
+    map (address: {
+      inherit address;
+      inherit (vm) host;
+    }) vm.uses.pci or [ ]
+  );
   sameDevices = map ({ a, b }: ''
-    services.blixard.vms: ${a.name} and ${b.name} both use the PCI device ${a.address} of ${a.vm.host}, so one fails to start while the other runs.
+    services.blixard.vms: ${a.name} and ${b.name} both use the PCI device ${a.address} of ${a.host}, so one fails to start while the other runs.
     Remove it from the microvm.devices of one, or keep one stopped.
-  '') (pairs (claim: claim.address) (a: b: a.vm.host == b.vm.host) devices);
+  '') (pairs (claim: claim.address) (a: b: a.host == b.host) devices);
 in
 {
   options.services.blixard.rendered.claims = lib.mkOption {
@@ -143,20 +151,25 @@ in
     internal = true;
     readOnly = true;
     default =
-      if cfg.vms == null then
-        cfg.manifestFile.claims or { }
-      else
-        lib.mapAttrs (_: map (claim: removeAttrs claim [ "vm" ])) {
-          inherit addresses forwardedPorts;
-        };
+      if cfg.vms == null then cfg.manifestFile.claims or { } else { inherit addresses forwardedPorts; };
     description = "The VMs' static addresses and forwarded ports, which each host compares with its own.";
   };
 
-  config = lib.mkIf (cfg.enable or true && cfg.vms != null) {
-    assertions = map (conflict: {
-      assertion = false;
-      inherit (conflict) message;
-    }) ofAddresses.right;
-    warnings = map (conflict: conflict.message) ofAddresses.wrong ++ samePorts ++ sameDevices;
+  config = {
+    services.blixard.ownParts = eachVm (
+      name: vm: {
+        summary.staticAddresses = staticAddressesOf name vm;
+        summary.forwardedPorts = forwardedPortsOf vm;
+      }
+    );
+    assertions = lib.mkIf (cfg.enable or true) (
+      map (conflict: {
+        assertion = false;
+        inherit (conflict) message;
+      }) ofAddresses.right
+    );
+    warnings = lib.mkIf (cfg.enable or true) (
+      map (conflict: conflict.message) ofAddresses.wrong ++ samePorts ++ sameDevices
+    );
   };
 }

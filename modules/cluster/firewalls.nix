@@ -9,7 +9,8 @@ let
     ;
   inherit (import ../lib/ports.nix { inherit lib; }) overlap;
   cfg = config.services.blixard;
-  vms = lib.defaultTo { } cfg.vms;
+  eachVm = import ../lib/each-vm.nix cfg;
+  inherit (cfg) summaries;
 
   isDenied = vm: direction: cfg.defaultDeny.${direction} && !vm.firewall.exempt;
   filtersInbound = vm: vm.firewall.allow != null || isDenied vm "inbound";
@@ -33,10 +34,44 @@ let
 
   refusalsOf =
     vm:
-    let
-      named = lib.partition (name: vms ? ${name}) (
-        namesIn (inboundRules vm ++ lib.defaultTo [ ] vm.firewall.allowOutbound)
+    map
+      (interface: ''
+        the host cannot filter the interface "${interface.id}" of type "${interface.type}".
+        Use the type "tap" or a private network. To run the VM unfiltered, remove its rules and set firewall.exempt.
+      '')
+      (
+        lib.filter (
+          interface:
+          !lib.elem (interface.type or "tap") [
+            "bridge"
+            "tap"
+          ]
+        ) (interfacesOf vm)
       );
+
+  opens =
+    published: rule:
+    rule.tcp == null && rule.udp == null && rule.icmp == null
+    || lib.any (overlap published.guestPort) (lib.defaultTo [ ] rule.${published.protocol});
+  warningsOf =
+    vm:
+    let
+      hasUnknownAddress = vm.stated.runners || lib.length (interfacesOf vm) > lib.length vm.addresses;
+    in
+    optional (hasUnknownAddress && vm.firewall.addresses == [ ] && vm.router != true)
+      "the VM's address on the LAN is not known, so it can send from any that the cluster does not know either. Set firewall.addresses."
+    ++ optionals (filtersInbound vm) (
+      map (
+        published:
+        "no rule allows ${published.protocol} port ${toString published.guestPort}, which the VM publishes. Add it to firewall.allow."
+      ) (lib.filter (published: !lib.any (opens published) (inboundRules vm)) vm.service.publish)
+    );
+
+  # These two take a summary, because they depend on other VMs.
+  peerRefusalsOf =
+    vm:
+    let
+      named = lib.partition (name: summaries ? ${name}) vm.firewall.peers;
     in
     map (name: ''
       no VM is named "${name}".
@@ -45,57 +80,23 @@ let
     ++ map (name: ''
       the address of ${name} is not known.
       Give it a private network or addresses from the cluster, or set vms.${name}.firewall.addresses.
-    '') (lib.filter (name: !hasAddress vms.${name}) named.right)
-    ++
-      map
-        (interface: ''
-          the host cannot filter the interface "${interface.id}" of type "${interface.type}".
-          Use the type "tap" or a private network. To run the VM unfiltered, remove its rules and set firewall.exempt.
-        '')
-        (
-          lib.filter (
-            interface:
-            !lib.elem (interface.type or "tap") [
-              "bridge"
-              "tap"
-            ]
-          ) (interfacesOf vm)
-        );
-
-  opens =
-    published: rule:
-    rule.tcp == null && rule.udp == null && rule.icmp == null
-    || lib.any (overlap published.guestPort) (lib.defaultTo [ ] rule.${published.protocol});
-  canForge = vm: !hasFirewall vm && lib.length (interfacesOf vm) > lib.length vm.network;
-  warningsOf =
+    '') (lib.filter (name: !summaries.${name}.hasAddress) named.right);
+  peerWarningsOf =
     vm:
     let
-      lans = lib.subtractLists vm.network (
-        lib.concatMap (name: vms.${name}.addresses or [ ]) (namesIn (inboundRules vm))
+      lans = lib.subtractLists vm.privateNetworks (
+        lib.concatMap (name: summaries.${name}.addressedNetworks or [ ]) vm.firewall.inboundPeers
       );
       openLans = lib.filter (lan: !cfg.networks.${lan}.antiSpoofing) (
-        lib.intersectLists lans vm.addresses
+        lib.intersectLists lans vm.addressedNetworks
       );
-      hasUnknownAddress = vm.stated.runners || lib.length (interfacesOf vm) > lib.length vm.addresses;
     in
-    optional (hasUnknownAddress && vm.firewall.addresses == [ ] && vm.router != true)
-      "the VM's address on the LAN is not known, so it can send from any that the cluster does not know either. Set firewall.addresses."
-    ++
-      optional (openLans != [ ] && lib.any canForge (lib.attrValues vms))
-        "a VM without a firewall can send from the addresses of the VMs that these rules name. Set networks.${lib.head openLans}.antiSpoofing."
-    ++ optionals (filtersInbound vm) (
-      map (
-        published:
-        "no rule allows ${published.protocol} port ${toString published.guestPort}, which the VM publishes. Add it to firewall.allow."
-      ) (lib.filter (published: !lib.any (opens published) (inboundRules vm)) vm.service.publish)
-    );
-  collect =
-    textsOf:
-    lib.concatLists (
-      lib.mapAttrsToList (
-        name: vm: map (text: "services.blixard.vms.${name}.firewall: ${text}") (textsOf vm)
-      ) (lib.filterAttrs (_: hasFirewall) vms)
-    );
+    optional (openLans != [ ] && lib.any (other: other.canForge) (lib.attrValues summaries))
+      "a VM without a firewall can send from the addresses of the VMs that these rules name. Set networks.${lib.head openLans}.antiSpoofing.";
+
+  withOption = name: map (text: "services.blixard.vms.${name}.firewall: ${text}");
+  ofAll =
+    textsOf: lib.concatLists (lib.mapAttrsToList (name: vm: withOption name (textsOf vm)) summaries);
 
   renderRules = lib.mapNullable (
     map (
@@ -115,6 +116,20 @@ let
     outbound = renderRules vm.firewall.allowOutbound;
   };
   isStated = own: own.inbound != null || own.outbound != null || own.addresses != [ ] || own.exempt;
+
+  partOf = name: vm: {
+    summary = {
+      firewall = {
+        rendered = render vm;
+        inboundPeers = namesIn (inboundRules vm);
+        peers = namesIn (inboundRules vm ++ lib.defaultTo [ ] vm.firewall.allowOutbound);
+      };
+      hasAddress = hasAddress vm;
+      canForge = !hasFirewall vm && lib.length (interfacesOf vm) > lib.length vm.network;
+    };
+    refusals = optionals (hasFirewall vm) (withOption name (refusalsOf vm));
+    warnings = optionals (hasFirewall vm) (withOption name (warningsOf vm));
+  };
 
   defaultDeny =
     direction: option:
@@ -142,16 +157,17 @@ in
           cfg.manifestFile.firewalls or { }
         else
           lib.filterAttrs (_: value: value != { }) {
-            firewalls = lib.filterAttrs (_: isStated) (lib.mapAttrs (_: render) vms);
+            firewalls = lib.filterAttrs (_: isStated) (lib.mapAttrs (_: vm: vm.firewall.rendered) summaries);
             defaultDeny = lib.filterAttrs (_: lib.id) cfg.defaultDeny;
           };
       description = "The manifest's attributes about firewalls.";
     };
   };
 
+  config.services.blixard.ownParts = eachVm partOf;
   config.assertions = map (message: {
     assertion = false;
     inherit message;
-  }) (collect refusalsOf);
-  config.warnings = collect warningsOf;
+  }) (ofAll peerRefusalsOf);
+  config.warnings = ofAll peerWarningsOf;
 }

@@ -12,7 +12,7 @@ let
   inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
   addressRefusals = import ./address-refusals.nix { inherit cfg lib; };
   usbRefusals = import ./usb-refusals.nix { inherit cfg lib; };
-  vms = lib.filterAttrs (_: vm: vm.image != null) (lib.defaultTo { } cfg.vms);
+  eachVm = import ../lib/each-vm.nix cfg;
 
   # The hardware that a disk must suit, unless the options do not describe how the guest boots. The agent's BOOT_OVERRIDES has
   # the same arguments.
@@ -206,27 +206,22 @@ let
         ${lib.getExe cfg.package} check-image ${lib.escapeShellArg "${each.file}"} ${each.arguments}
         touch $out
       '';
+  canCheck = pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform;
+
+  withOption = name: map (text: "services.blixard.vms.${name}: ${text}");
+  partOf = name: vm: {
+    summary.imageUsb = vm.image.usb or [ ];
+    imageChecks = lib.optionals (vm.image != null && canCheck) (map checkImage (imagesOf vm.image));
+    refusals = lib.optionals (vm.image != null) (withOption name (refusals vm ++ addressRefusals vm));
+  };
+  ofUsb = lib.mapAttrsToList (name: vm: withOption name (usbRefusals name vm)) cfg.summaries;
 in
 {
-  options.services.blixard.imageChecks = lib.mkOption {
-    type = lib.types.listOf lib.types.package;
-    internal = true;
-    readOnly = true;
-    default = lib.optionals (pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform) (
-      map checkImage (lib.concatMap (vm: imagesOf vm.image) (lib.attrValues vms))
-    );
-    description = "One derivation for each image, which builds only if the image is usable.";
-  };
-
-  config.assertions = lib.mkIf (cfg.enable or true) (
-    lib.concatLists (
-      lib.mapAttrsToList (
-        name: vm:
-        map (text: {
-          assertion = false;
-          message = "services.blixard.vms.${name}: ${text}";
-        }) (refusals vm ++ addressRefusals vm ++ usbRefusals name vm)
-      ) vms
-    )
+  services.blixard.ownParts = eachVm partOf;
+  assertions = lib.mkIf (cfg.enable or true) (
+    map (message: {
+      assertion = false;
+      inherit message;
+    }) (lib.concatLists ofUsb)
   );
 }

@@ -15,6 +15,8 @@ let
     types
     ;
   cfg = config.services.blixard;
+  eachVm = import ../lib/each-vm.nix cfg;
+  inherit (cfg) summaries;
 
   entry = vm: {
     inherit (vm)
@@ -33,21 +35,11 @@ let
     runners = map (runner: "${runner}") vm.runners;
   };
   interfaces =
-    name: vm:
-    let
-      ofReplica =
-        k:
-        if vm.config != null then
-          (import ../guest/identity.nix { inherit lib; } name vm k).interfaces
-        else
-          lib.optionals (vm.image != null) (
-            (import ../image/devices.nix { inherit lib; }).interfaces name vm.image k
-          );
-    in
+    vm:
     map (interface: {
       inherit (interface) id type;
       inherit (vm) host;
-    }) (lib.concatLists (lib.genList ofReplica (lib.length vm.runners)));
+    }) (lib.concatLists vm.interfaces);
   renamedInterfaces =
     name: vm:
     lib.optionals (vm.config != null && vm.keepInterfaceNames == null) (
@@ -63,13 +55,14 @@ let
             (import ../guest/identity.nix { inherit lib; } name vm 0).interfaces
         )
     );
+  imageChecks = lib.concatMap (part: part.imageChecks) (lib.attrValues cfg.parts);
   # A copy of the file that builds only if all images are usable.
   withImageChecks =
     file:
-    if cfg.imageChecks == [ ] then
+    if imageChecks == [ ] then
       file
     else
-      pkgs.runCommand file.name { inherit (cfg) imageChecks; } "cp ${file} $out";
+      pkgs.runCommand file.name { inherit imageChecks; } "cp ${file} $out";
   milliseconds =
     most: what:
     mkOption {
@@ -123,8 +116,27 @@ let
         host
         ;
     };
+
+  partOf = name: vm: {
+    entry = entry vm // optional vm // settings vm;
+    summary = {
+      inherit (vm)
+        host
+        needs
+        replicas
+        uses
+        ;
+      addressedNetworks = vm.addresses;
+      privateNetworks = vm.network;
+      isBridged = lib.elem "default" (import ../lib/lans.nix { inherit lib; } vm);
+      renamedInterfaces = renamedInterfaces name vm;
+    };
+  };
+  withoutEmpty = filterAttrs (_: value: value != { });
 in
 {
+  config.services.blixard.ownParts = eachVm partOf;
+
   options.services.blixard = {
     cluster = {
       servers = mkOption {
@@ -257,7 +269,7 @@ in
           cfg.manifestFile.uses or { }
         else
           mapAttrs (_: vm: vm.uses // { inherit (vm) host; }) (
-            filterAttrs (_: vm: vm.host != null && vm.uses != { }) cfg.vms
+            filterAttrs (_: vm: vm.host != null && vm.uses != { }) summaries
           );
       description = "The host and the host resources of each pinned VM, by VM name.";
     };
@@ -270,7 +282,7 @@ in
         if cfg.vms == null then
           cfg.manifestFile.needs or [ ]
         else
-          lib.concatMap (vm: vm.needs) (lib.attrValues cfg.vms);
+          lib.concatMap (vm: vm.needs) (lib.attrValues summaries);
       description = "What the VMs require of a host.";
     };
 
@@ -282,9 +294,7 @@ in
         if cfg.vms == null then
           cfg.manifestFile.bridgedVms or [ ]
         else
-          lib.attrNames (
-            filterAttrs (_: vm: lib.elem "default" (import ../lib/lans.nix { inherit lib; } vm)) cfg.vms
-          );
+          lib.attrNames (filterAttrs (_: vm: vm.isBridged) summaries);
       description = "The VMs that have a tap on their host's default bridge.";
     };
 
@@ -296,7 +306,7 @@ in
         if cfg.vms == null then
           cfg.manifestFile.interfaces or [ ]
         else
-          lib.concatLists (lib.mapAttrsToList interfaces cfg.vms);
+          lib.concatMap interfaces (lib.attrValues summaries);
       description = "Each instance's interfaces: their type, their name on the host, and the host that the VM is pinned to.";
     };
 
@@ -308,7 +318,7 @@ in
         if cfg.vms == null then
           cfg.manifestFile.renamedInterfaces or [ ]
         else
-          lib.concatLists (lib.mapAttrsToList renamedInterfaces cfg.vms);
+          lib.concatMap (vm: vm.renamedInterfaces) (lib.attrValues summaries);
       description = "Taps and macvtaps whose name on the host differs from the declared one, where the VM has not confirmed that.";
     };
 
@@ -321,15 +331,31 @@ in
           cfg.manifestFile.runners or { }
         else
           lib.foldlAttrs (
-            runners: _: vm:
+            runners: _: part:
             let
-              host = if vm.host == null then "" else vm.host;
+              host = lib.defaultTo "" part.summary.host;
             in
-            runners // { ${host} = runners.${host} or [ ] ++ vm.runners; }
-          ) { } cfg.vms;
+            runners // { ${host} = runners.${host} or [ ] ++ part.entry.runners; }
+          ) { } cfg.parts;
       description = ''
         Runners by the host that their VM is pinned to. Runners of unpinned VMs are under the empty name.
       '';
+    };
+
+    rendered.clusterSettings = mkOption {
+      type = types.attrs;
+      internal = true;
+      readOnly = true;
+      description = "The attributes of the manifest that depend on no VM.";
+      default = {
+        version = 1;
+        inherit (cfg) nodes;
+        cluster = filterAttrs (_: value: value != null) (cfg.cluster // { inherit scheduling; });
+      }
+      // withoutEmpty {
+        inherit (cfg.rendered) antiSpoofing networks privateNetworks;
+        defaultDeny = filterAttrs (_: lib.id) cfg.defaultDeny;
+      };
     };
 
     rendered.manifest = mkOption {
@@ -341,20 +367,11 @@ in
         if cfg.vms == null then
           null
         else
-          {
-            version = 1;
-            inherit (cfg) nodes;
-            cluster = filterAttrs (_: value: value != null) (cfg.cluster // { inherit scheduling; });
-            vms = mapAttrs (_: vm: entry vm // optional vm // settings vm) cfg.vms;
-          }
+          cfg.rendered.clusterSettings
           // cfg.rendered.firewalls
-          // filterAttrs (_: value: value != { }) {
-            inherit (cfg.rendered)
-              antiSpoofing
-              networks
-              privateNetworks
-              services
-              ;
+          // withoutEmpty { inherit (cfg.rendered) services; }
+          // {
+            vms = mapAttrs (_: part: part.entry) cfg.parts;
           };
     };
   };

@@ -3,6 +3,7 @@
 let
   inherit (lib) optional;
   cfg = config.services.blixard;
+  eachVm = import ../lib/each-vm.nix cfg;
 
   blockers =
     vm:
@@ -18,26 +19,21 @@ let
     ++ optional (vm.image.usb or [ ] != [ ]) "a USB device stays on its host. Remove image.usb"
     ++ optional (vm.scratchVolumes != [ ]) "scratch volumes are not copied. Make them ordinary volumes";
 
-  assertions =
+  refusals =
     name: vm:
     optional
       (
         vm.stated.cpuModel
+        && vm.cpuModel != null
         && (vm.hypervisor != "qemu" || vm.stated.runners || vm.evaluated.config.microvm.cpu or null != null)
       )
-      {
-        assertion = vm.cpuModel == null;
-        message = ''
-          services.blixard.vms.${name}: cpuModel has no effect with prebuilt runners, microvm.cpu, or a hypervisor other than QEMU.
-          Remove it.
-        '';
-      }
-    ++ map (blocker: {
-      assertion = false;
-      message = ''
-        services.blixard.vms.${name}: migration.live is "always", but ${blocker}, or remove migration.live.
-      '';
-    }) (lib.optionals (vm.migration.live == "always") (lib.take 1 (blockers vm)));
+      ''
+        services.blixard.vms.${name}: cpuModel has no effect with prebuilt runners, microvm.cpu, or a hypervisor other than QEMU.
+        Remove it.
+      ''
+    ++ map (blocker: ''
+      services.blixard.vms.${name}: migration.live is "always", but ${blocker}, or remove migration.live.
+    '') (lib.optionals (vm.migration.live == "always") (lib.take 1 (blockers vm)));
 in
 {
   options.services.blixard.cpuModel = lib.mkOption {
@@ -53,7 +49,5 @@ in
     '';
   };
 
-  config.assertions = lib.mkIf (cfg.enable or true) (
-    lib.concatLists (lib.mapAttrsToList assertions (lib.defaultTo { } cfg.vms))
-  );
+  config.services.blixard.ownParts = eachVm (name: vm: { refusals = refusals name vm; });
 }

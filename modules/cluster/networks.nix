@@ -81,8 +81,8 @@ let
   # The number of declared interfaces that get an address in a network.
   demand =
     name:
-    lib.foldl' (sum: vm: sum + lib.length vm.runners * lib.count (own: own == name) vm.addresses) 0 (
-      lib.attrValues (lib.defaultTo { } cfg.vms)
+    lib.foldl' (sum: vm: sum + vm.replicas * lib.count (own: own == name) vm.addressedNetworks) 0 (
+      lib.attrValues cfg.summaries
     );
   narrowed = lib.concatLists (
     lib.mapAttrsToList (

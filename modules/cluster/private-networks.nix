@@ -4,7 +4,7 @@ let
   inherit (lib) mkOption optional types;
   inherit (import ../lib/private-networks.nix { inherit lib; }) capacity overlaps;
   cfg = config.services.blixard;
-  vms = lib.defaultTo { } cfg.vms;
+  eachVm = import ../lib/each-vm.nix cfg;
   declared = lib.filterAttrs (_: network: network.private != null) cfg.networks;
 
   ofNetwork =
@@ -18,9 +18,9 @@ let
       instances = lib.foldlAttrs (
         sum: _: vm:
         sum
-        + vm.replicas * lib.count (own: own == name) vm.network
-        + (if vm.service.enable && vm.service.network == name then 1 else 0)
-      ) 0 vms;
+        + vm.replicas * lib.count (own: own == name) vm.privateNetworks
+        + (if vm.service.enable or false && vm.service.network == name then 1 else 0)
+      ) 0 cfg.summaries;
     in
     optional (name == "default" || builtins.match "[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?" name == null) ''
       this is not a valid name for a private network.
@@ -40,7 +40,7 @@ let
     '';
 
   ofVm =
-    _: vm:
+    vm:
     map (name: ''
       there is no private network "${name}".
       Set services.blixard.networks.${name}.private.subnet. For a LAN, declare an interface on its bridge instead.
@@ -58,17 +58,11 @@ let
     in
     removeAttrs private [ "hostPorts" ] // lib.optionalAttrs (hostPorts != { }) { inherit hostPorts; };
 
-  refuse =
-    option: messagesOf: values:
-    lib.concatLists (
-      lib.mapAttrsToList (
-        name: value:
-        map (text: {
-          assertion = false;
-          message = "services.blixard.${option}.${name}: ${text}";
-        }) (messagesOf name value)
-      ) values
-    );
+  refusals = lib.concatLists (
+    lib.mapAttrsToList (
+      name: network: map (text: "services.blixard.networks.${name}: ${text}") (ofNetwork name network)
+    ) declared
+  );
 in
 {
   options.services.blixard = {
@@ -85,5 +79,11 @@ in
     };
   };
 
-  config.assertions = refuse "networks" ofNetwork declared ++ refuse "vms" ofVm vms;
+  config.services.blixard.ownParts = eachVm (
+    name: vm: { refusals = map (text: "services.blixard.vms.${name}: ${text}") (ofVm vm); }
+  );
+  config.assertions = map (message: {
+    assertion = false;
+    inherit message;
+  }) refusals;
 }

@@ -3,7 +3,7 @@
 let
   inherit (lib) head optional;
   cfg = config.services.blixard;
-  vms = lib.defaultTo { } cfg.vms;
+  eachVm = import ../lib/each-vm.nix cfg;
   obstacles = import ../lib/copy-obstacles.nix { inherit lib; };
 
   refusals =
@@ -35,7 +35,7 @@ let
         )
       ) == count;
   warnings =
-    _: vm:
+    vm:
     optional (vm.replicationObstacles != [ ]) ''
       its volumes have only one copy, so it cannot fail over. To accept that, set the VM's option volumes.replicas = 1.
       ${lib.concatStrings vm.replicationObstacles}''
@@ -50,13 +50,16 @@ let
     Add a third host to services.blixard.settings.cluster.servers, or to site.nix in the template; a small witness that runs no VMs is enough. Or set volumes.replicas = 1.
   '';
 
-  ofEachVm =
-    messages:
-    lib.concatLists (
-      lib.mapAttrsToList (
-        name: vm: map (text: "services.blixard.vms.${name}: ${text}") (messages name vm)
-      ) vms
-    );
+  partOf =
+    name: vm:
+    let
+      withOption = map (text: "services.blixard.vms.${name}: ${text}");
+    in
+    {
+      summary.isReplicated = vm.volumes.replicas > 1;
+      refusals = withOption (refusals name vm);
+      warnings = withOption (warnings vm);
+    };
 in
 {
   options.services.blixard.volumes.replicas = lib.mkOption {
@@ -77,15 +80,10 @@ in
       if cfg.vms == null then
         cfg.manifestFile.replicatedVms or [ ]
       else
-        lib.attrNames (lib.filterAttrs (_: vm: vm.volumes.replicas > 1) vms);
+        lib.attrNames (lib.filterAttrs (_: vm: vm.isReplicated) cfg.summaries);
     description = "The VMs whose volumes are replicated.";
   };
 
-  config = lib.mkIf (cfg.enable or true) {
-    assertions = map (message: {
-      assertion = false;
-      inherit message;
-    }) (ofEachVm refusals);
-    warnings = ofEachVm warnings ++ pairWarning;
-  };
+  config.services.blixard.ownParts = eachVm partOf;
+  config.warnings = lib.mkIf (cfg.enable or true) pairWarning;
 }

@@ -5,8 +5,10 @@ let
   inherit (import ../image/devices.nix { inherit lib; }) hasCloudInit;
   cfg = config.services.blixard;
   inherit (import ../lib/ports.nix { inherit lib; }) bounds overlap;
-  vms = lib.defaultTo { } cfg.vms;
-  declared = lib.filterAttrs (_: vm: vm.service.enable || vm.service.publish != [ ]) vms;
+  eachVm = import ../lib/each-vm.nix cfg;
+  hasService = vm: vm.service.enable || vm.service.publish != [ ];
+  # The summaries of the VMs that have a service.
+  declared = lib.filterAttrs (_: vm: vm.service != null) cfg.summaries;
 
   keepsClients = service: service.keepClientAddress == true;
   floatingAddressesOf =
@@ -129,8 +131,7 @@ let
     '';
 
   refusals =
-    lib.concatLists (lib.mapAttrsToList ofVm vms)
-    ++ lib.concatLists (
+    lib.concatLists (
       lib.mapAttrsToList overlaps (
         lib.groupBy (port: "${port.protocol} of ${lib.defaultTo "the hosts" port.address}") ports
       )
@@ -188,9 +189,15 @@ in
     description = "The services as written to the manifest.";
   };
 
+  config.services.blixard.ownParts = eachVm (
+    name: vm: {
+      summary.service = if hasService vm then vm.service else null;
+      refusals = ofVm name vm;
+      warnings = lib.optionals (hasService vm) (warningsOf name vm);
+    }
+  );
   config.assertions = map (message: {
     assertion = false;
     inherit message;
   }) refusals;
-  config.warnings = lib.concatLists (lib.mapAttrsToList warningsOf declared);
 }

@@ -8,7 +8,7 @@ let
     optional
     ;
   cfg = config.services.blixard;
-  vms = lib.defaultTo { } cfg.vms;
+  eachVm = import ../lib/each-vm.nix cfg;
 
   inherit (import ../guest/shared-storage.nix { inherit lib; }) relocate;
 
@@ -22,10 +22,22 @@ let
     map (image: toString (/. + image)) (
       filter (hasPrefix "/") (lib.concatLists (lib.genList ofReplica vm.replicas))
     );
-  users = lib.groupBy lib.id (lib.concatLists (lib.mapAttrsToList writtenImages vms));
+  users = lib.groupBy lib.id (lib.concatMap (vm: vm.writtenImages) (lib.attrValues cfg.summaries));
+  contention =
+    name: vm:
+    let
+      contended = filter (image: lib.length users.${image} > 1) vm.writtenImages;
+    in
+    {
+      assertion = vm.sharedInstances == [ ] || contended == [ ];
+      message = ''
+        services.blixard.vms.${name}: several instances would write to the image ${head contended}.
+        Use a plain file name such as "data.img", so that each instance gets its own image.
+      '';
+    };
 
   ofGuest =
-    name: vm:
+    vm:
     let
       inherit (vm.evaluated.config) microvm;
       root = "${vm.sharedStorage.mountPoint}/blixard/";
@@ -35,7 +47,6 @@ let
       exposing = filter (
         share: vm.isOnSharedStorage share.source && exposes (toString (/. + share.source) + "/")
       ) microvm.shares;
-      contended = filter (image: lib.length users.${image} > 1) (writtenImages name vm);
     in
     optional (nested != [ ]) ''
       the volume "${(head nested).image}" is in a subdirectory, which is not created on shared storage.
@@ -48,14 +59,10 @@ let
     ++ optional (exposing != [ ]) ''
       the share "${(head exposing).tag}" would give the guest access to the images in ${root}.
       Share another directory, such as ${vm.sharedStorage.mountPoint}/${(head exposing).tag}.
-    ''
-    ++ optional (contended != [ ]) ''
-      several instances would write to the image ${head contended}.
-      Use a plain file name such as "data.img", so that each instance gets its own image.
     '';
 
   refusals =
-    name: vm:
+    vm:
     if vm.sharedStorage.mountPoint == null then
       optional (vm.sharedStorage.fencing != "none") ''
         sharedStorage.fencing is set, but the VM has no shared storage.
@@ -81,7 +88,7 @@ let
         volumes.replicas, volumes.moveOnDrain and snapshotBeforeUpdate do not apply to volumes on shared storage.
         Remove them: the VM moves without a copy, and the storage must provide redundancy and snapshots.
       ''
-      ++ lib.optionals (vm.config != null) (ofGuest name vm);
+      ++ lib.optionals (vm.config != null) (ofGuest vm);
 in
 {
   options.services.blixard.rendered.sharedInstances = lib.mkOption {
@@ -92,19 +99,18 @@ in
       if cfg.vms == null then
         cfg.manifestFile.sharedInstances or null
       else
-        lib.concatMap (vm: vm.sharedInstances) (lib.attrValues vms);
+        lib.concatMap (vm: vm.sharedInstances) (lib.attrValues cfg.summaries);
     description = "The instances on shared storage, or null if this host does not know the VMs.";
   };
 
-  config.assertions = lib.mkIf (cfg.enable or true) (
-    lib.concatLists (
-      lib.mapAttrsToList (
-        name: vm:
-        map (text: {
-          assertion = false;
-          message = "services.blixard.vms.${name}: ${text}";
-        }) (refusals name vm)
-      ) vms
-    )
+  config.services.blixard.ownParts = eachVm (
+    name: vm: {
+      summary = {
+        inherit (vm) sharedInstances;
+        writtenImages = writtenImages name vm;
+      };
+      refusals = map (text: "services.blixard.vms.${name}: ${text}") (refusals vm);
+    }
   );
+  config.assertions = lib.mkIf (cfg.enable or true) (lib.mapAttrsToList contention cfg.summaries);
 }

@@ -1,10 +1,10 @@
-# Returns why a VM with `image` cannot have its USB devices. No device may match two declarations, so the scheduler need not
-# count them.
+# Takes the summary of a VM with `image`, and returns why it cannot have its USB devices. No device may match two
+# declarations, so the scheduler need not count them.
 { cfg, lib }:
 name: vm:
 let
   inherit (lib) optional;
-  inherit (vm.image) usb;
+  usb = vm.imageUsb;
 
   overlaps =
     a: b:
@@ -16,14 +16,13 @@ let
     lib.all (half: lib.hasInfix "id=0x${half}" (lib.toLower path)) (lib.splitString ":" device.id);
   claims =
     device: other:
-    lib.count (overlaps device) other.image.usb or [ ]
-    + lib.count (isNamedBy device) other.uses.usb or [ ];
+    lib.count (overlaps device) other.imageUsb + lib.count (isNamedBy device) other.uses.usb or [ ];
   neighbours = lib.filterAttrs (
     _: other: vm.host == null || other.host == null || other.host == vm.host
-  ) cfg.vms;
+  ) cfg.summaries;
 
   # Each pair is reported once.
-  others = lib.filterAttrs (other: own: other < name || own.image == null) neighbours;
+  others = lib.filterAttrs (other: own: other < name || own.imageUsb == [ ]) neighbours;
 
   ofDevice =
     device:

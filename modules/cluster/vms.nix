@@ -299,7 +299,7 @@ let
             Guest files and directories, such as host keys and certificates, that are restored wherever the VM next
             starts, before activation and without a volume. Each replica has its own copy. They are saved every minute
             and when the guest stops, and are limited to 28 KiB in total after compression. The cluster's servers store
-            them, readable by root, and {command}`blixard backup` includes them unencrypted. They are deleted when the
+            them, readable by root, and {command}`blixard cluster backup` includes them unencrypted. They are deleted when the
             replica is removed.
           '';
         };

@@ -11,6 +11,7 @@ let
     optional
     ;
   cfg = config.services.blixard;
+  eachVm = import ../lib/each-vm.nix cfg;
   isStated = import ../lib/is-stated.nix { inherit lib; };
   inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore isOfSecrets;
   ofHypervisor = import ./hypervisor-warnings.nix { inherit lib; };
@@ -308,7 +309,5 @@ let
     );
 in
 {
-  config.warnings = lib.mkIf (cfg.enable or true && cfg.vms != null) (
-    lib.concatLists (lib.mapAttrsToList ofVm cfg.vms)
-  );
+  services.blixard.ownParts = eachVm (name: vm: { warnings = ofVm name vm; });
 }

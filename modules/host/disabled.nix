@@ -2,6 +2,9 @@
 { config, lib, ... }:
 {
   config = lib.mkIf (!config.services.blixard.enable) {
-    systemd.tmpfiles.settings."10-blixard"."/nix/var/nix/gcroots/blixard".R = { };
+    systemd.tmpfiles.settings."10-blixard" = {
+      "/nix/var/nix/gcroots/blixard".R = { };
+      "/nix/var/nix/gcroots/blixard-amended".R = { };
+    };
   };
 }

@@ -3,10 +3,12 @@
   ../cluster/assertions.nix
   ../cluster/conflicts.nix
   ../cluster/firewalls.nix
+  ../cluster/identities.nix
   ../cluster/images.nix
   ../cluster/manifest.nix
   ../cluster/migration.nix
   ../cluster/networks.nix
+  ../cluster/parts.nix
   ../cluster/private-networks.nix
   ../cluster/replication.nix
   ../cluster/scheduling.nix

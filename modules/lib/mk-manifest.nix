@@ -23,7 +23,8 @@ let
         lib.optional (import ./is-stated.nix { inherit lib; } options.services.blixard.names)
           "services.blixard.names has no effect in lib.mkManifest. Set it in the configuration of each host.";
     };
-  inherit
+  evaluate =
+    givenParts:
     (lib.evalModules {
       inherit specialArgs;
       modules =
@@ -36,37 +37,65 @@ let
           {
             _module.args = { inherit pkgs; };
             services.blixard = {
-              inherit package;
+              inherit givenParts package;
               microvm = lib.mkDefault microvm;
             };
           }
         ];
-    })
-    config
-    ;
-  failed = lib.filter (assertion: !assertion.assertion) config.assertions;
+    }).config;
+
+  refuse = messages: lib.throwIf (messages != [ ]) (lib.concatStringsSep "\n" messages);
+  # Other modules may compute entries that the hosts' agents do not understand.
+  modulesHash = builtins.unsafeDiscardStringContext (
+    baseNameOf (
+      builtins.path {
+        path = ../.;
+        name = "blixard-modules";
+      }
+    )
+  );
+
+  withParts =
+    givenParts:
+    let
+      config = evaluate givenParts;
+      failed = lib.filter (each: !each.assertion) config.assertions;
+      checked = refuse (lib.catAttrs "message" failed) (
+        lib.showWarnings config.warnings config.services.blixard
+      );
+    in
+    # It is lazy, so that `divided` can be read without evaluating every guest.
+    lib.lazyDerivation {
+      derivation = checked.manifestFile;
+      passthru = {
+        inherit modulesHash;
+        inherit (config) warnings;
+        inherit (checked) summaries;
+        content = checked.rendered.manifest;
+        # Hosts need these attributes to grant host resources to their VMs and to omit runners.
+        inherit (checked.rendered)
+          bridgedVms
+          claims
+          firewalls
+          interfaces
+          needs
+          privateNetworks
+          renamedInterfaces
+          replicatedVms
+          runners
+          services
+          sharedInstances
+          uses
+          ;
+        # For apps/evaluation.nix.
+        divided = {
+          inherit withParts;
+          inherit (config.services.blixard.rendered) clusterSettings;
+          parts = lib.mapAttrs (_: part: refuse part.refusals part) config.services.blixard.parts;
+          # Nix compares the functions in a list by their address, so this equals only that of the same call.
+          identity = [ evaluate ];
+        };
+      };
+    };
 in
-if failed == [ ] then
-  # Hosts need these attributes to grant host resources to their VMs and to omit runners.
-  lib.showWarnings config.warnings (
-    config.services.blixard.manifestFile
-    // {
-      inherit (config) warnings;
-      inherit (config.services.blixard.rendered)
-        bridgedVms
-        claims
-        firewalls
-        interfaces
-        needs
-        privateNetworks
-        renamedInterfaces
-        replicatedVms
-        runners
-        services
-        sharedInstances
-        uses
-        ;
-    }
-  )
-else
-  throw (lib.concatMapStringsSep "\n" (assertion: assertion.message) failed)
+withParts { }

@@ -122,7 +122,7 @@ lib.mapAttrs (_: case: case // { isX86Only = true; }) {
         in
         has "logical_block_size=4096" files."bin/microvm-run"
         && has "\"sectorSize\":4096" files."bin/blixard-volumes"
-        && has "--sector-size 4096 --firmware uefi" (lib.head host.services.blixard.imageChecks)
+        && has "--sector-size 4096 --firmware uefi" (lib.head host.services.blixard.parts.web.imageChecks)
         .buildCommand;
     };
   "large sectors with a BIOS" = refused "BIOS cannot boot" {
@@ -219,7 +219,7 @@ lib.mapAttrs (_: case: case // { isX86Only = true; }) {
     interfaces = [ { model = "e1000"; } ];
   } { vcpus = 2; };
   "each image is checked by the build" = withImage { cdrom = source; } { } // {
-    holds = { host, ... }: lib.length host.services.blixard.imageChecks == 2;
+    holds = { host, ... }: lib.length host.services.blixard.parts.web.imageChecks == 2;
   };
   "an image with saved files" = refused "savedFiles applies only" { } {
     savedFiles = [ "/etc/key" ];
