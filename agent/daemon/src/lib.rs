@@ -1,6 +1,7 @@
 //! The agent, which connects the cluster to this host and serves the API, the web UI and metrics.
 
 pub mod agent;
+pub mod amendment;
 pub mod api;
 pub mod config;
 mod disk_task;

@@ -1,9 +1,10 @@
-//! Prints a warning during activation if this host's manifest will not be applied.
+//! Prints a warning during activation if the new system's manifest will not be applied.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use blixard_daemon::amendment::Amendments;
 use blixard_daemon::config::Config;
 use blixard_proto::api as proto;
 use clap::Args;
@@ -14,6 +15,7 @@ use crate::manifest_file::read_manifest;
 
 /// Maximum time by which this check may delay activation.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const BOOT_DEFAULT_MANIFEST: &str = "/nix/var/nix/profiles/system/etc/blixard/manifest.json";
 
 #[derive(Args, Debug)]
 pub struct ActivationArgs {
@@ -25,16 +27,37 @@ pub struct ActivationArgs {
 /// Warns if the new manifest will stay pending. Prints nothing if that cannot be determined, and never fails the
 /// activation.
 pub async fn run(args: &ActivationArgs) -> CliResult {
-    if let Ok(Some(warning)) = tokio::time::timeout(CHECK_TIMEOUT, pending_warning(args)).await {
+    let Ok(config) = Config::load(&args.config) else { return Ok(ExitCode::SUCCESS) };
+    if let Some(manifest) = &config.manifest
+        && let Some(warning) = settle_amendment(&manifest.path)
+    {
+        eprintln!("blixard: {warning}");
+    }
+    if let Ok(Some(warning)) = tokio::time::timeout(CHECK_TIMEOUT, pending_warning(&config)).await {
         eprintln!("blixard: {warning}");
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn pending_warning(args: &ActivationArgs) -> Option<String> {
-    let config = Config::load(&args.config).ok()?;
+/// Removes an amendment that the new system has superseded. Returns a warning about one that remains.
+fn settle_amendment(system_manifest: &Path) -> Option<String> {
+    // After `nixos-rebuild test`, a reboot returns to the boot default, which still needs its amendment.
+    let amendments = Amendments::of_host();
+    if let Err(error) = amendments.remove_unless_used(&[system_manifest, Path::new(BOOT_DEFAULT_MANIFEST)]) {
+        return Some(format!("cannot remove {}: {error}", amendments.0.display()));
+    }
+
+    // A boot has no action, and nobody expects it to change the VMs.
+    std::env::var_os("NIXOS_ACTION")?;
+    amendments.find(system_manifest)?;
+    let warning = "the changes of `deploy --vm` stay in effect, because this system declares the same VMs as before \
+                   them; to undo them, run `nix run .#deploy`";
+    Some(warning.to_owned())
+}
+
+async fn pending_warning(config: &Config) -> Option<String> {
     let manifest = config.manifest.as_ref()?;
-    let hash = read_manifest(&manifest.path).ok()?.1.hash().to_string();
+    let hash = read_manifest(&Amendments::of_host().declared(&manifest.path)).ok()?.1.hash().to_string();
     let mut client = connect(&config.node.run_dir.join("api.sock")).await.ok()?;
     let query = proto::RollbackQuery { host: config.name().to_string(), hash: hash.clone() };
     let request = proto::ListManifestsRequest { rollback: Some(query), ..<_>::default() };

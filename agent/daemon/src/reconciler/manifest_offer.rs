@@ -16,6 +16,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::{input, memory};
 use tokio::sync::watch;
 
+use crate::amendment::Amendments;
 use crate::api::Service;
 use crate::config::{Config, ManifestFile};
 use crate::manifest_upload::{EncodedManifest, Submission};
@@ -288,10 +289,10 @@ fn is_auto_upgrading() -> bool {
 /// The marker holds the hash of the last manifest offered since boot. A start with a different manifest therefore means
 /// that a NixOS switch restarted the agent, and a start with the same manifest is a plain restart.
 fn read(file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Result<DeclaredManifest, OfferError> {
-    let path = || file.path.clone();
-    let json = input::read_file(&file.path, limits::MANIFEST_FILE)
-        .map_err(|source| OfferError::Read { path: path(), source })?;
-    let manifest = Manifest::parse(&json).map_err(|source| OfferError::Parse { path: path(), source })?;
+    let path = Amendments::of_host().declared(&file.path);
+    let json = input::read_file(&path, limits::MANIFEST_FILE)
+        .map_err(|source| OfferError::Read { path: path.clone(), source })?;
+    let manifest = Manifest::parse(&json).map_err(|source| OfferError::Parse { path, source })?;
     let manifest = EncodedManifest::new(&manifest);
     let before = std::fs::read_to_string(marker).ok().map(|before| before.trim().to_owned());
     let current_index = std::fs::read_to_string(index_file(marker)).ok().and_then(|entry| entry.trim().parse().ok());

@@ -18,7 +18,7 @@ pub async fn undo(source: &SourceName, config: &Config, options: &WriteOptions) 
     let record = AdoptionRecord::of(&VolumeDir::new(&config.node.data_dir), source);
     let vm = record.read().and_then(|vm| vm.ok_or_else(|| AdoptError::NotAdopted(name.to_owned())));
     let vm = vm.map_err(CliError::Adopt)?;
-    // The agent may not have submitted this host's manifest yet.
+    // The agent may not have submitted this host's manifest yet. An amendment of it has the same VMs.
     if let Some(own) = &config.manifest
         && read_manifest(&own.path)?.1.vms.contains_key(&vm)
     {
