@@ -297,19 +297,12 @@ Examples:
     /// Back up or recover the cluster, change leader, rotate secrets
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Back up the cluster state to a file
-    ///
-    /// The cluster keeps running during the backup. The file is verified before it is renamed to its final name.
-    /// The CA key in the backup cannot be decrypted without the cluster secret, so back that up as well. The saved
-    /// files of VMs are in it unencrypted. Volumes are not in it: `blixard volume backup` backs those up.
+    /// Back up the cluster state to a file (same as `blixard cluster backup`)
     #[command(after_long_help = "\
 Examples:
   blixard backup /var/backup/blixard-$(date +%F)")]
     Backup(backup::BackupArgs),
-    /// Restore a cluster from a backup, with only this host
-    ///
-    /// Stop the agent first. This host must not be a member of a cluster, and must have the backup's cluster secret.
-    /// The command describes its effects and prompts for confirmation.
+    /// Restore a cluster from a backup (same as `blixard cluster restore`)
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
@@ -453,7 +446,6 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Gate(args) => gate::run(&args),
         Command::Fence(subcommand) => finish(fence::run(&subcommand)),
         Command::Relay { config } => finish(relay::run(&config)),
-        Command::Restore(args) => finish(backup::restore(&args)),
         Command::CheckConfig { file, output } => finish(check::check_config(&file, output)),
         Command::CheckManifest { file, output } => finish(check::check_manifest(&file, output)),
         Command::CheckImage(args) => finish(check::check_image(&args)),
@@ -497,6 +489,7 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
     match subcommand {
         Command::Status { watch, options } => status::status(&options, watch, layout).await,
         Command::Backup(args) => backup::backup(&args).await,
+        Command::Restore(args) => backup::restore(&args).await,
         Command::Node(subcommand) => node::run(subcommand).await,
         Command::GoingDown(args) => shutdown_drain::run(&args).await,
         Command::Switching(args) => activation::run(&args).await,
@@ -532,7 +525,6 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         | Command::Gate(_)
         | Command::Fence(_)
         | Command::Relay { .. }
-        | Command::Restore(_)
         | Command::CheckConfig { .. }
         | Command::CheckManifest { .. }
         | Command::CheckImage(_)

@@ -13,6 +13,7 @@ use blixard_host::import::adopt::AdoptError;
 use blixard_host::import::{ImportError, SourceError};
 use blixard_model::manifest::ManifestError;
 use blixard_model::refusal::{LIST_VMS_HINT, vm_not_found};
+use blixard_model::types::VmName;
 use blixard_proto::client::{self, rpc_message};
 use blixard_volume_job::{DivergeError, RecordError, StartError};
 
@@ -29,6 +30,8 @@ pub enum CliError {
     Config(ConfigError),
     #[error("cannot read the manifest {path}")]
     ReadManifest { path: PathBuf, source: std::io::Error },
+    #[error("the manifest declares no VM named {0}")]
+    Undeclared(VmName),
     #[error("cannot read the CA file {path}")]
     ReadAuthority { path: PathBuf, source: std::io::Error },
     #[error("{path}")]
@@ -184,7 +187,7 @@ impl CliError {
     }
 }
 
-/// An error from `blixard backup`. No backup file was created.
+/// An error about a file with the cluster's state. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("{path} already exists\nhint: specify a new file")]
@@ -193,6 +196,11 @@ pub enum BackupError {
     Write { path: PathBuf, source: std::io::Error },
     #[error("the backup failed verification and was discarded\nhint: try another disk")]
     Verify(#[source] RecoveryError),
+    #[error(
+        "cannot restore the whole cluster from {0}: there is no such file, or a VM has that name\n\
+         hint: to restore the volumes of a VM, run `blixard volume restore {0}`"
+    )]
+    VmName(VmName),
 }
 
 /// Why an instance has no volumes on this host.

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use clap::Command;
 use clap::error::{ContextKind, ContextValue};
 
-/// The commands, grouped by purpose. Hidden commands are in no group.
-const GROUPS: [(&str, &[&str]); 5] = [
+/// The commands that users run, grouped by purpose. The others keep their own help and their manual page.
+const GROUPS: [(&str, &[&str]); 4] = [
     (
         "Inspect and troubleshoot",
         &[
@@ -18,11 +18,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Manage manifests", &["plan", "apply", "manifest"]),
     (
         "Manage hosts and the cluster",
-        &["node", "rebalance", "rollout", "token", "user", "whoami", "notify", "cluster", "backup", "restore"],
-    ),
-    (
-        "Validate files and run the agent",
-        &["check-config", "check-manifest", "check-image", "check-fit", "agent", "version"],
+        &["node", "rebalance", "rollout", "token", "user", "whoami", "notify", "cluster", "version"],
     ),
 ];
 
@@ -56,11 +52,15 @@ mod tests {
     use super::*;
     use crate::cli::command;
 
+    /// Only units and builds call these, or they are the same as a command of `cluster`.
+    const UNLISTED: [&str; 7] =
+        ["backup", "restore", "check-config", "check-manifest", "check-image", "check-fit", "agent"];
+
     #[test]
-    fn every_visible_command_is_in_one_group_in_order_and_on_one_line() {
+    fn every_command_for_users_is_in_one_group_in_order_and_on_one_line() {
         let mut command = command();
-        let shown: Vec<_> =
-            command.get_subcommands().filter(|name| !name.is_hide_set()).map(Command::get_name).collect();
+        let visible = command.get_subcommands().filter(|name| !name.is_hide_set()).map(Command::get_name);
+        let shown: Vec<_> = visible.filter(|name| !UNLISTED.contains(name)).collect();
         assert_eq!(GROUPS.map(|(_, names)| names).concat(), shown);
         let help = command.render_help().to_string();
         assert!(help.lines().all(|line| !line.starts_with("  ") || line.chars().count() <= 80), "{help}");

@@ -1,12 +1,12 @@
-//! `blixard backup` and `blixard restore`.
+//! `blixard cluster backup` and `blixard cluster restore`.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use blixard_core::state::BeginEpochError;
 use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
-use blixard_model::types::Level;
+use blixard_model::types::{Level, VmName};
 use blixard_proto::api as proto;
 use blixard_sys::amounts;
 use blixard_sys::durable::NewFile;
@@ -15,6 +15,7 @@ use clap::Args;
 
 use super::offline::{Confirmation, OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::connect;
+use crate::client::lookup::status_at;
 use crate::error::{BackupError, CliError, CliResult};
 use crate::options::ReadOptions;
 use crate::output::text::current_style;
@@ -29,7 +30,7 @@ pub struct BackupArgs {
 
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// Backup file created by `blixard backup`
+    /// Backup file created by `blixard cluster backup`
     file: PathBuf,
     #[command(flatten)]
     offline: OfflineArgs,
@@ -74,8 +75,23 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     ))
 }
 
-pub fn restore(args: &RestoreArgs) -> CliResult {
+pub async fn restore(args: &RestoreArgs) -> CliResult {
+    // Checked before the configuration is read, which a workstation lacks.
+    let name = args.file.to_str().and_then(|text| text.parse::<VmName>().ok());
+    if let Some(name) = &name
+        && !args.file.exists()
+    {
+        return Err(CliError::Backup(BackupError::VmName(name.clone())));
+    }
+
+    // `blixard backup VM` has the same confusion, and creates a file of that name.
     let config = args.offline.config()?;
+    if let Some(name) = name
+        && is_in_cluster(&name, &config.node.run_dir).await
+    {
+        return Err(CliError::Backup(BackupError::VmName(name)));
+    }
+
     let restorable = recovery::load_backup(&args.file, config, Level::NEWEST).map_err(CliError::Recovery)?;
     if !args.replace
         && let Some((_, member)) = restorable.state().node_named(restorable.name())
@@ -96,6 +112,12 @@ pub fn restore(args: &RestoreArgs) -> CliResult {
     output.print_message(&format!(
         "cluster {cluster} is in epoch {epoch}; start the agent with `systemctl start blixard`"
     ))
+}
+
+/// Returns whether this host's agent is running, and knows a VM or an instance of this name.
+async fn is_in_cluster(name: &VmName, run_dir: &Path) -> bool {
+    let Ok(status) = status_at(&run_dir.join("api.sock"), proto::Freshness::Stale).await else { return false };
+    status.instances.iter().any(|instance| instance.vm == name.as_str() || instance.name == name.as_str())
 }
 
 fn warning(restorable: &Restorable) -> String {

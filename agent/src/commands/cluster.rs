@@ -96,14 +96,17 @@ Examples:
     },
     /// Back up the cluster state to a file
     ///
-    /// This is the same command as `blixard backup`. VM volumes are not included.
+    /// The cluster keeps running during the backup. The file is verified before it is renamed to its final name.
+    /// The CA key in the backup cannot be decrypted without the cluster secret, so back that up as well. The saved
+    /// files of VMs are in it unencrypted. Volumes are not in it: `blixard volume backup` backs those up.
     #[command(after_long_help = "\
 Examples:
   blixard cluster backup /var/backup/cluster-$(date +%F)")]
     Backup(BackupArgs),
     /// Restore a cluster from a backup, with only this host
     ///
-    /// This is the same command as `blixard restore`. Stop the agent first.
+    /// Stop the agent first. This host must not be a member of a cluster, and must have the backup's cluster secret.
+    /// The command describes its effects and prompts for confirmation.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
@@ -155,7 +158,7 @@ pub async fn run(command: &ClusterCommand) -> CliResult {
         }
         ClusterCommand::RotateSecret(options) => rotate_secret(options).await,
         ClusterCommand::Backup(args) => backup(args).await,
-        ClusterCommand::Restore(args) => restore(args),
+        ClusterCommand::Restore(args) => restore(args).await,
         ClusterCommand::Recover(args) => recover(args),
         ClusterCommand::Rejoin(offline) => rejoin(offline),
     }

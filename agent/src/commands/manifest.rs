@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use clap::{Args, Subcommand};
@@ -128,12 +129,20 @@ pub struct PlanArgs {
     /// Rehearse the update of each changed VM on an isolated test copy of its present data
     #[arg(long)]
     rehearse: bool,
+    /// Rehearse only this VM; can be repeated
+    #[arg(long, value_name = "NAME", requires = "rehearse")]
+    vm: Vec<VmName>,
     #[command(flatten)]
     options: WriteOptions,
 }
 
-pub async fn plan(PlanArgs { file, rehearse, options }: &PlanArgs) -> CliResult {
-    let (json, _) = read_manifest(file)?;
+pub async fn plan(PlanArgs { file, rehearse, vm, options }: &PlanArgs) -> CliResult {
+    let (json, manifest) = read_manifest(file)?;
+    // A misspelt name would pass, with nothing to rehearse.
+    if let Some(name) = vm.iter().find(|name| !manifest.vms.contains_key(name)) {
+        return Err(CliError::Undeclared(name.clone()));
+    }
+
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ManifestRequest { json: json.clone(), from: requester() };
     let reply = client.plan(request).await.map_err(CliError::Rpc)?.into_inner();
@@ -143,7 +152,7 @@ pub async fn plan(PlanArgs { file, rehearse, options }: &PlanArgs) -> CliResult 
     let mut document = json::plan(reply);
     let mut status = ExitCode::SUCCESS;
     if *rehearse {
-        let results = test::rehearse(json, options).await?;
+        let results = test::rehearse(json, vm, options).await?;
         document["rehearsals"] = results.json();
         status = results.exit_status();
     }

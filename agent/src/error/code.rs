@@ -85,6 +85,7 @@ impl CliError {
             | Self::DuplicateLabel { .. }
             | Self::CopySides { .. }
             | Self::LimitedAdmin
+            | Self::Undeclared(_)
             | Self::TooManyVms { .. }
             | Self::Fit(FitError::Invalid { .. } | FitError::NoCluster(_) | FitError::Forecast(_)) => {
                 ErrorCode::InvalidArgument

@@ -103,3 +103,9 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
     let again = expect_error(&["restore", &file, "--config", &config, "--confirm", cluster], 1);
     assert!(again.contains("already contains cluster data"), "{again}");
 }
+
+#[test]
+fn restore_refuses_a_name_that_is_no_file_and_names_volume_restore() {
+    let refused = expect_error(&["restore", "db-0"], 1);
+    assert!(refused.contains("`blixard volume restore db-0`"), "{refused}");
+}

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use blixard_model::types::{InstanceId, VmName};
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
@@ -95,10 +96,14 @@ impl Results {
     }
 }
 
-/// Rehearses the VMs that `manifest` changes, and prints each result.
-pub async fn rehearse(manifest: Vec<u8>, options: &WriteOptions) -> Result<Results, CliError> {
+/// Rehearses the VMs that `manifest` changes, and prints each result. Unless `only` is empty, it names them.
+pub async fn rehearse(manifest: Vec<u8>, only: &[VmName], options: &WriteOptions) -> Result<Results, CliError> {
     let request = proto::PlanTrialsRequest { instance: String::new(), manifest };
-    let jobs = job::plan(request, VolumeOperation::Rehearse, options).await?;
+    let mut jobs = job::plan(request, VolumeOperation::Rehearse, options).await?;
+    if !only.is_empty() {
+        jobs.retain(|job| job.request.spec.instance.parse::<InstanceId>().is_ok_and(|id| only.contains(&id.vm)));
+    }
+
     let names: Vec<_> = jobs.iter().map(|job| job.request.spec.instance.as_str()).collect();
     options.output.print_progress(&match names[..] {
         [] => "\nNothing to rehearse: no existing VM gets another system or readiness check.\n".to_owned(),

@@ -57,7 +57,7 @@ def change_runner(runner, change):
 def rehearse(changed):
     """Returns the exit status, and the result for shop-0."""
     other.succeed(f"cat > /run/next.json <<'END'\n{json.dumps(changed)}\nEND")
-    code, output = other.execute("blixard plan --rehearse --json /run/next.json", timeout=MAX_WAIT)
+    code, output = other.execute("blixard plan --rehearse --vm shop --json /run/next.json", timeout=MAX_WAIT)
     (result,) = json.loads(output)["rehearsals"]
     return code, result
 
@@ -91,6 +91,10 @@ with subtest("an update that fails on the data is caught, with its log, and pass
     updated = with_runner(runner)
     code, result = rehearse(updated)
     assert (code, result["result"]) == (4, "failed") and "UNIQUE constraint failed" in " ".join(result["log"]), result
+    with_web = updated | {"vms": updated["vms"] | {"web": wanted["vms"]["shop"]}}
+    other.succeed(f"cat > /run/next.json <<'END'\n{json.dumps(with_web)}\nEND")
+    assert "Nothing to rehearse" in other.succeed("blixard plan --rehearse --vm web /run/next.json 2>&1")
+    assert "no VM named wbe" in other.fail("blixard plan --rehearse --vm wbe /run/next.json 2>&1")
     sql(other, "shop-0", "DELETE FROM orders WHERE rowid > 1")
     code, result = rehearse(updated)
     assert (code, result["result"]) == (0, "passed"), result
