@@ -146,7 +146,11 @@
         };
       });
 
-      apps = eachSystem (
+      apps = {
+        # A Mac deploys with a remote builder for the hosts' system.
+        aarch64-darwin = import ./apps { pkgs = nixpkgs.legacyPackages.aarch64-darwin; };
+      }
+      // eachSystem (
         pkgs:
         import ./apps { inherit pkgs; }
         // {

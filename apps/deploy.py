@@ -3,32 +3,38 @@
 No host is switched if one would lose something that it needs to boot or to be reached.
 A new system becomes a host's boot default only once the host admits a new SSH login with it. Otherwise the host reboots into
 its previous system.
+With --vm, it changes only that VM, and switches no host.
 """
 
 import argparse
 import base64
 import contextlib
-import json
 import re
 import secrets
 import shlex
 from pathlib import Path
 
+import declared
+from changes import planned_instances, record_revision, show_changes
+from evaluation import Flake, build_systems
 from facts import Table, is_of_another_machine
 from lock import Locks
 from outcome import errors_of, find_member, has_members, has_quorum, read_status, report, wait_for_status
 from preview import (
     ask_about_removals,
     ask_about_unused_directories,
+    read_vms,
     record_losses,
     refuse_losses,
     show_losses,
     show_plan,
     show_unused_directories,
+    warn_of_unlisted,
 )
 from rehearsal import rehearse
-from remote import Failure, Host, Unreachable, nix, printable, read_hosts, run_app, script_file, shared_connections
+from remote import COPY_HINT, Failure, Host, Unreachable, read_hosts, run_app, script_file, shared_connections
 from switch import cancel_reboot, switch
+from vm_deployment import deploy_vms
 
 # As in hosts/agent.nix.
 SECRET = "/var/lib/secrets/blixard"
@@ -38,6 +44,8 @@ GC_ROOT = "/nix/var/nix/gcroots/blixard-deploy"
 
 def argument_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="deploy", description=__doc__)
+    parser.add_argument("--vm", action="append", default=[], metavar="NAME",
+                        help="evaluate and change only this VM, without a switch")
     parser.add_argument("--boot", action="store_true", help="install the systems for the next boot, without a switch")
     parser.add_argument("--timeout", type=int, default=300, metavar="SECONDS",
                         help="how long to wait for a login after a switch, and for a healthy cluster (default: 300)")
@@ -55,16 +63,23 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.timeout < 1:
         parser.error("--timeout must be positive")
+    if arguments.vm and (arguments.boot or arguments.accept_loss):
+        parser.error("--vm installs no system, so --boot and --accept-loss do not apply")
     listed = read_hosts()
     hosts = [host for host in listed if host.name not in arguments.skip]
     if not hosts or len(hosts) + len(set(arguments.skip)) != len(listed):
         parser.error("--skip must name hosts in site.nix, but not all")
     if not set(arguments.accept_loss) <= {host.name for host in listed}:
         parser.error("--accept-loss must name hosts in site.nix")
+
+    flake = Flake(listed)
     with shared_connections(hosts) as connected, contextlib.closing(Locks()) as locks:
         if not arguments.dry_run:
             take_over(connected, locks, arguments.timeout)
-        deploy(connected, locks, arguments)
+        if arguments.vm:
+            deploy_vms(connected, flake, locks, arguments)
+        else:
+            deploy(connected, flake, locks, arguments)
 
 
 def take_over(hosts: list[Host], locks: Locks, timeout: int) -> None:
@@ -82,49 +97,58 @@ def take_over(hosts: list[Host], locks: Locks, timeout: int) -> None:
         raise unreachable[0]
 
 
-def deploy(hosts: list[Host], locks: Locks, arguments: argparse.Namespace) -> None:
+def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Namespace) -> None:
     for host in hosts:
         check_survey(host)
     if not arguments.dry_run:
         share_secret(hosts, may_create=not arguments.skip)
-    systems = build_and_copy(hosts, is_dry_run=arguments.dry_run)
+    systems = build_systems(flake, hosts)
+    copy_systems(systems, is_dry_run=arguments.dry_run)
+
     losses = {host: show_losses(host, system, is_for_next_boot=arguments.boot) for host, system in systems.items()}
     member, status = find_member(hosts)
-    listed = {host.name for host in hosts} | set(arguments.skip)
-    for name in sorted({printable(node["name"]) for node in status.get("nodes", [])} - listed):
-        print(f"warning: {name} is not in site.nix, but stays a member until you run `blixard node remove {name}`")
-    removed = show_plan(member, systems[member], status)
-    unused = show_unused_directories(systems) if status.get("nodes") else []
+    warn_of_unlisted(status, {host.name for host in hosts} | set(arguments.skip))
+    manifests = {host: system + declared.MANIFEST for host, system in systems.items()}
+    vms = read_vms(member, manifests[member]) or {}
+    removed = show_plan(member, manifests[member], status)
+    show_changes(hosts, planned_instances(member, manifests[member], status), vms, flake.revision)
+    unused = show_unused_directories(manifests) if status.get("nodes") else []
     refuse_losses(losses, arguments.accept_loss)
     if arguments.rehearse:
-        rehearse(member, systems[member], is_dry_run=arguments.dry_run)
+        rehearse(member, manifests[member], is_dry_run=arguments.dry_run)
     if arguments.dry_run:
         return
 
     ask_about_removals(removed)
     ask_about_unused_directories(unused)
     record_losses(losses)
+    record_revision(hosts, status, vms, list(vms), flake.revision)
+    for host, manifest in manifests.items():
+        declared.forget_superseded(host, manifest)
+
     install(members_first(systems, status), locks, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
     if arguments.boot:
+        if any(declared.declared_path(host, manifest) != manifest for host, manifest in manifests.items()):
+            print("warning: the changes of --vm outlast the reboot; to undo them, deploy without --boot")
         print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
-    else:
-        report(hosts, errors_of(status), arguments.timeout)
+        return
+
+    # A host that returns to its previous system needs its amendment, so that is removed last. Every host offers its manifest
+    # again, because an unchanged one causes no reload, and the return to an earlier one may wait for most hosts.
+    for host in hosts:
+        declared.undo(host)
+    report(hosts, errors_of(status), arguments.timeout)
 
 
-def build_and_copy(hosts: list[Host], *, is_dry_run: bool) -> dict[Host, str]:
-    """Returns the store path of each host's new system."""
-    unbuilt = Failure("cannot build the hosts; none was switched", "fix the error above")
-    (built,) = json.loads(nix(unbuilt, "build", ".#hosts", "--json", "--no-link"))
-    systems = {host: str(Path(built["outputs"]["out"], host.name).readlink()) for host in hosts}
+def copy_systems(systems: dict[Host, str], *, is_dry_run: bool) -> None:
     # A host needs the new runners as soon as the first one has switched.
     for host, system in systems.items():
         host.say("copying its system")
         # A dry run has no lock, so it would replace the root of a running deployment.
         if not is_dry_run:
             host.run("add a GC root", f"mkdir -p {Path(GC_ROOT).parent}; ln -sfn {shlex.quote(system)} {GC_ROOT}")
-        uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", "check its free disk space")
-        nix(uncopied, "copy", "--substitute-on-destination", "--to", f"ssh://root@{host.bracketed}", system)
-    return systems
+        uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", COPY_HINT)
+        host.receive([system], uncopied)
 
 
 def members_first(systems: dict[Host, str], status: Table) -> dict[Host, str]:

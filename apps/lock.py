@@ -8,6 +8,8 @@ import contextlib
 import fcntl
 import os
 import socket
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -17,13 +19,19 @@ FILE = "/run/blixard-deploy.lock"
 LEASE_SECONDS = 60
 
 
+def boot_id() -> str:
+    """Returns a value that no other workstation has."""
+    if sys.platform == "darwin":
+        return subprocess.check_output(["/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"], text=True).strip()
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
 class Locks:
     def __init__(self, flake: Path = Path()) -> None:
         self._flake = os.open(flake, os.O_RDONLY)
         directory = os.fstat(self._flake)
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         # Only one process can lock this directory, so it can take the leases of a killed predecessor at once.
-        self._owner = f"{boot}-{directory.st_dev}-{directory.st_ino}"
+        self._owner = f"{boot_id()}-{directory.st_dev}-{directory.st_ino}"
         self._description = f"process {os.getpid()} on {socket.gethostname()}"
         self._closed = threading.Event()
         self._holders: list[threading.Thread] = []

@@ -1,41 +1,87 @@
 """Reads the cluster's status, and decides whether a deployment has succeeded."""
 
 import json
+import shlex
 import sys
 import time
 from collections.abc import Callable
 
+from declared import declared_path
 from facts import Table
 from remote import Failure, Host, printable
 
 # The code and the subject of each.
 Errors = set[tuple[str, str]]
-MANIFEST = "/etc/blixard/manifest.json"
 FAILED_UPDATES = {"update-blocked", "update-halted", "update-rolled-back"}
 CRASHES = {"instance-crash-loop", "instance-failed"}
 POLL_SECONDS = 1
 
 
-def report(hosts: list[Host], known: Errors, timeout: int) -> None:
-    """Waits for the cluster, and prints its status and its services. Fails unless it runs what the hosts declare."""
+def report(hosts: list[Host], known: Errors, timeout: int, vms: list[str] | None = None) -> None:
+    """Waits for the cluster, and prints its status and its services. Fails unless it runs what the hosts declare.
+
+    With `vms`, other VMs count only by their new errors.
+    """
     print("waiting for the cluster", flush=True)
-    wait_for_status(hosts[0], lambda seen: has_quorum(seen) and runs_own_manifest(hosts[0]), timeout)
-    is_current = runs_own_manifest(hosts[0])
-    status = wait_for_status(hosts[0], lambda seen: not is_current or has_ended(seen, hosts, known), timeout)
+    is_current = wait_for_manifest(hosts[0], timeout)
+    status = wait_for_status(hosts[0], lambda seen: not is_current or has_ended(only(vms, seen), hosts, known), timeout)
+    status = only(vms, status)
     print("\n" + printable(hosts[0].run("read the status", "blixard status 2>&1 || true")))
     for service in status.get("services", []):
         for port in service["ports"]:
             for address in [port["address"]] if port["address"] else [host.bracketed for host in hosts]:
                 print(printable(f"{service['vm']}: {endpoint(address, port)}"))
     sys.stdout.flush()
+
+    done = "all hosts have switched" if vms is None else "all hosts declare the change"
     if has_quorum(status) and not is_current:
-        raise Failure("all hosts have switched, but the cluster runs another manifest than theirs",
-                      f"on {hosts[0].name}, see `blixard manifest ls`; to replace it, run `blixard apply {MANIFEST}`")
+        raise Failure(f"{done}, but the cluster runs another manifest than theirs",
+                      f"on {hosts[0].name}, see `blixard manifest ls`; "
+                      f"to replace it, run `blixard apply {declared_path(hosts[0])}`")
     if any(code in FAILED_UPDATES for code, _ in errors_of(status)):
-        raise Failure("all hosts have switched, but the update of a VM has failed", "follow the hints in the status")
+        raise Failure(f"{done}, but the update of a VM has failed", "follow the hints in the status")
     if not is_ready(status, hosts, known):
-        raise Failure("all hosts have switched, but the cluster is still updating or not healthy",
+        raise Failure(f"{done}, but the cluster is still updating or not healthy",
                       "follow the hints in its status; to wait longer, use --timeout")
+
+
+def only(vms: list[str] | None, status: Table) -> Table:
+    """Returns the status without the instances and the updates of other VMs."""
+    if vms is None:
+        return status
+    updates = [update for update in status.get("updates", []) if update["vm"] in vms]
+    problems = [each for each in status.get("problemDetails", [])
+                if each["code"] not in FAILED_UPDATES or vm_of(each["subject"]) in vms]
+    instances = [instance for instance in status.get("vms", []) if instance["name"] in vms]
+    return status | {"vms": instances, "updates": updates, "problemDetails": problems}
+
+
+def vm_of(subject: Table) -> str:
+    name: str = subject["name"]
+    return name.rpartition("-")[0] if subject["kind"] == "instance" else name
+
+
+def wait_for_manifest(host: Host, timeout: int) -> bool:
+    """Returns whether the host's manifest has become current. Accepts it if it stays pending although most hosts offer it.
+
+    The cluster returns to an earlier manifest by itself only if the host that completes the majority has declared the
+    current one. That is not so after an interrupted deployment, `blixard apply` or `blixard manifest rollback`.
+    """
+    wanted = manifest_hash(host, declared_path(host))
+
+    def is_current() -> bool:
+        return wanted is not None and current_hash(host) == wanted
+
+    def offering() -> list[str]:
+        return [each["node"] for each in query(host, "manifest ls").get("held", []) if each["hash"] == wanted]
+
+    def is_decided(status: Table) -> bool:
+        return has_quorum(status) and (is_current() or 2 * len(offering()) > len(status["nodes"]))
+
+    if is_decided(wait_for_status(host, is_decided, timeout)) and (nodes := offering()):
+        # It fails if the cluster has applied the manifest meanwhile.
+        host.run("accept the manifest", f"blixard manifest accept --yes {shlex.quote(nodes[0])} || true")
+    return is_current()
 
 
 def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int) -> Table:
@@ -85,9 +131,13 @@ def find_member(hosts: list[Host]) -> tuple[Host, Table]:
     return max(statuses.items(), key=lambda each: len(each[1].get("nodes", [])))
 
 
-def runs_own_manifest(host: Host) -> bool:
+def current_hash(host: Host) -> str | None:
     heads = query(host, "manifest ls").get("heads")
-    return bool(heads and heads[-1]["hash"] == query(host, f"check-manifest {MANIFEST}").get("hash"))
+    return heads[-1]["hash"] if heads else None
+
+
+def manifest_hash(host: Host, path: str) -> str | None:
+    return query(host, f"check-manifest {shlex.quote(path)}").get("hash")
 
 
 def has_quorum(status: Table) -> bool:

@@ -6,8 +6,8 @@ import shlex
 import sys
 
 from boot_losses import boot_losses
+from declared import MANIFEST, read_json
 from facts import Table
-from outcome import MANIFEST
 from remote import Failure, Host, printable, script_file
 from systems import parse_systems
 from uplink_losses import uplink_losses
@@ -48,16 +48,22 @@ def record_losses(losses: dict[Host, list[str]]) -> None:
             host.run("record the accepted losses", f"printf '%s\\n' {shlex.join(lost)} >> {ACCEPTED}")
 
 
-def show_plan(host: Host, system: str, status: Table) -> list[str]:
-    """Prints the cluster's plan for the system's manifest. Returns the instances with data that it removes."""
-    declared = read_vms(host, system + MANIFEST)
+def warn_of_unlisted(status: Table, listed: set[str]) -> None:
+    for name in sorted({printable(node["name"]) for node in status.get("nodes", [])} - listed):
+        print(f"warning: {name} is not in site.nix, so it gets no new runner, but stays a member until you run "
+              f"`blixard node remove {name}`")
+
+
+def show_plan(host: Host, manifest: str, status: Table) -> list[str]:
+    """Prints the cluster's plan for a manifest. Returns the instances with data that it removes."""
+    declared = read_vms(host, manifest)
     if declared is None:
         print("no plan: the new system has no manifest", flush=True)
         return []
     current = read_vms(host, MANIFEST) or {}
     if status.get("nodes"):
         # The deployment may be what restores the quorum, or brings the agent that can read this manifest.
-        plan = host.read("read the plan", f"blixard plan {shlex.quote(system + MANIFEST)} 2>&1 || "
+        plan = host.read("read the plan", f"blixard plan {shlex.quote(manifest)} 2>&1 || "
                                           "echo 'warning: the running agent cannot plan this manifest'")
         print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
         instances = status["vms"]
@@ -72,12 +78,8 @@ def show_plan(host: Host, system: str, status: Table) -> list[str]:
 
 def read_vms(host: Host, path: str) -> Table | None:
     """Returns the VMs of a manifest, or None if there is no such file."""
-    text = host.read(f"read {path}", f"[ ! -e {shlex.quote(path)} ] || cat {shlex.quote(path)}")
-    try:
-        return dict(json.loads(text).get("vms", {})) if text else None
-    except ValueError as error:
-        raise Failure(f"{host.name}: {path} is not JSON: {error}; no host was switched",
-                      "check services.blixard.manifestFile") from None
+    manifest = read_json(host, path)
+    return None if manifest is None else dict(manifest.get("vms", {}))
 
 
 def instances_of(vms: Table) -> list[Table]:
@@ -95,15 +97,17 @@ def has_data(vm: Table, declared: Table) -> bool:
     return bool(vm["volumesNode"] or vm["diskMiB"] or is_on_shared_storage)
 
 
-def show_unused_directories(systems: dict[Host, str]) -> list[str]:
-    """Prints and returns the data directories that the new guests no longer use, each as INSTANCE:PATH."""
+def show_unused_directories(manifests: dict[Host, str], vms: list[str] | None = None) -> list[str]:
+    """Prints and returns the data directories that all or these new guests no longer use, each as INSTANCE:PATH."""
     unused: set[str] = set()
     # A host knows only the runners that it has, and that of a pinned VM may be on no other.
-    for host, system in systems.items():
+    for host, manifest in manifests.items():
         # A host without an agent, or with an older one, has no such plan.
-        plan = host.read("read the plan", f"blixard plan --json {shlex.quote(system + MANIFEST)} 2> /dev/null || true")
+        plan = host.read("read the plan", f"blixard plan --json {shlex.quote(manifest)} 2> /dev/null || true")
         with contextlib.suppress(ValueError):
-            unused.update(f"{each['instance']}:{each['path']}" for each in json.loads(plan).get("unusedDirectories", []))
+            for each in json.loads(plan).get("unusedDirectories", []):
+                if vms is None or each["instance"].rpartition("-")[0] in vms:
+                    unused.add(f"{each['instance']}:{each['path']}")
 
     if unused:
         print(printable(f"warning: this leaves data directories unused: {', '.join(sorted(unused))}"), flush=True)

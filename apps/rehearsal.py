@@ -1,8 +1,8 @@
-"""Boots the new systems of the VMs as test copies, before any host is switched."""
+"""Boots the new systems of the VMs as test copies, before any host is changed."""
 
 import shlex
+from collections.abc import Sequence
 
-from outcome import MANIFEST
 from preview import ask
 from remote import Failure, Host, printable
 
@@ -14,10 +14,10 @@ STATUS_MARK = "@@blixard-status@@"
 HEADINGS = ("Rehearsing ", "Nothing to rehearse")
 
 
-def rehearse(host: Host, system: str, *, is_dry_run: bool) -> None:
+def rehearse(host: Host, manifest: str, *, is_dry_run: bool, vms: Sequence[str] = ()) -> None:
     """Prints the results. Fails if a VM has failed, or if the user does not want to continue without a result."""
     host.say("rehearsing the changed VMs; each boots twice")
-    status = show_rehearsal(host, system)
+    status = show_rehearsal(host, manifest, vms)
     if status == FAILED:
         raise Failure("the update has failed its rehearsal; no host was switched, and no VM was changed",
                       "fix the VM; `blixard vm try VM --runner PATH` opens a shell in a copy with its new runner")
@@ -28,9 +28,10 @@ def rehearse(host: Host, system: str, *, is_dry_run: bool) -> None:
         ask("Deploy anyway?", "remove the cause above, or deploy without --rehearse")
 
 
-def show_rehearsal(host: Host, system: str) -> str:
+def show_rehearsal(host: Host, manifest: str, vms: Sequence[str] = ()) -> str:
     """Prints the progress and the results as they arrive. Returns the exit status."""
-    script = f"blixard plan --rehearse {shlex.quote(system + MANIFEST)} && echo {STATUS_MARK}0 || echo {STATUS_MARK}$?"
+    arguments = shlex.join([manifest, *(f"--vm={name}" for name in vms)])
+    script = f"blixard plan --rehearse {arguments} && echo {STATUS_MARK}0 || echo {STATUS_MARK}$?"
     # The plan has been shown already, so its lines matter only if no rehearsal follows.
     plan: list[str] | None = []
     status = ""

@@ -15,6 +15,8 @@ from pathlib import Path
 
 SSH_OPTIONS = ["-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=5"]
 SSH_ERROR = 255
+NIX_FEATURES = ["--extra-experimental-features", "nix-command flakes"]
+COPY_HINT = "check its free disk space, and that its login scripts print nothing without a terminal"
 OUTPUT_MARK = "@@blixard-output@@"
 
 
@@ -40,6 +42,23 @@ class Host:
     # The socket of a shared SSH connection. Without one, each command is a login.
     control_path: Path | None = None
     is_witness: bool = False
+    # Any other user than root needs sudo without a password.
+    user: str = "root"
+
+    @property
+    def login(self) -> str:
+        return f"{self.user}@{self.address}"
+
+    @property
+    def login_hint(self) -> str:
+        if self.user == "root":
+            return f"check that `ssh {self.login}` logs in with a key"
+        return f"check that `ssh {self.login} sudo true` needs no password"
+
+    @property
+    def shell(self) -> str:
+        """Returns the command with which root runs the script on standard input."""
+        return "sh -eu" if self.user == "root" else "sudo -n --preserve-env=SSH_CONNECTION sh -eu"
 
     @property
     def bracketed(self) -> str:
@@ -54,7 +73,7 @@ class Host:
         """Returns the output of a script that root runs. `step` completes "cannot" in an error."""
         options = self.ssh_options + ([] if may_log_in else ["-o", "ProxyCommand=false"])
         # The script may contain a secret, and root's shell may be any, so it is no argument.
-        done = subprocess.run(["ssh", *options, f"root@{self.address}", "sh -eu"], capture_output=True, text=True,
+        done = subprocess.run(["ssh", *options, self.login, self.shell], capture_output=True, text=True,
                               input=f"{{\n{script}\n}} < /dev/null\n", errors="replace", check=False)
         self._check(step, done.returncode, done.stderr)
         return done.stdout
@@ -65,7 +84,7 @@ class Host:
 
     def stream(self, step: str, script: str) -> Iterator[str]:
         """Like `read`, but yields each line of both outputs as it arrives."""
-        command = ["ssh", *self.ssh_options, f"root@{self.address}", "sh -eu"]
+        command = ["ssh", *self.ssh_options, self.login, self.shell]
         with tempfile.TemporaryFile("w+") as source, tempfile.TemporaryFile("w+", errors="replace") as errors:
             source.write(f"{{\necho {OUTPUT_MARK}\n{script}\n}} < /dev/null 2>&1\n")
             source.seek(0)
@@ -79,16 +98,22 @@ class Host:
     def _check(self, step: str, status: int, errors: str) -> None:
         """Raises the failure of a script that has exited with this status and standard error."""
         message = f"{self.name}: cannot {step}: {errors.strip() or f'exit status {status}'}"
-        if status == SSH_ERROR:
-            raise Unreachable(message, f"check that `ssh root@{self.address}` logs in with a key; "
-                                       f"to deploy without it, run `nix run .#deploy -- --skip {self.name}`")
+        lacks_sudo = status and self.user != "root" and re.search(r"^sudo(-rs)?: |sudo: .*not found", errors, re.MULTILINE)
+        if status == SSH_ERROR or lacks_sudo:
+            raise Unreachable(message,
+                              f"{self.login_hint}; to deploy without it, run `nix run .#deploy -- --skip {self.name}`")
         if status:
             raise Failure(message, f"fix that on {self.name}, and run this command again")
+
+    def receive(self, paths: list[str], failure: Failure) -> None:
+        """Copies store paths to the host, with their closures. Only root may import paths without a signature."""
+        program = "" if self.user == "root" else "?remote-program=sudo%20-n%20nix-store"
+        nix(failure, "copy", "--substitute-on-destination", "--to", f"ssh://{self.user}@{self.bracketed}{program}", *paths)
 
     def log_out(self) -> None:
         """Closes the shared connection, so that the next command is a new login."""
         if self.control_path and self.control_path.exists():
-            command = ["ssh", *self.ssh_options, "-O", "exit", f"root@{self.address}"]
+            command = ["ssh", *self.ssh_options, "-O", "exit", self.login]
             subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
             self.control_path.unlink(missing_ok=True)
 
@@ -116,32 +141,40 @@ def script_file(name: str, *arguments: str) -> str:
 
 def nix(failure: Failure, *arguments: str) -> str:
     """Returns the output of a Nix command, whose messages go to the terminal."""
-    command = ["nix", *arguments, "--extra-experimental-features", "nix-command flakes"]
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    done = subprocess.run(["nix", *arguments, *NIX_FEATURES], stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
         raise failure
     return done.stdout.strip()
+
+
+def try_nix(*arguments: str) -> str:
+    """Returns the output of a Nix command, or nothing if it fails. It shows no message."""
+    done = subprocess.run(["nix", *arguments, *NIX_FEATURES], capture_output=True, text=True, errors="replace", check=False)
+    return "" if done.returncode else done.stdout.strip()
 
 
 def read_hosts() -> list[Host]:
     if not Path("site.nix").exists():
         raise Failure("this directory has no site.nix", "run the command in the directory of your flake")
     unreadable = Failure("cannot read the hosts in site.nix", "correct the file")
-    fields = "builtins.mapAttrs (_: host: [ (toString host.address or null) (host.witness or false) ])"
-    listed = json.loads(nix(unreadable, "eval", "--json", "--file", "site.nix", "hosts", "--apply", fields))
-    hosts = [_parse_host(name, address, witness) for name, (address, witness) in listed.items()]
+    fields = """site: builtins.mapAttrs
+        (_: host: [ (toString host.address or null) (host.witness or false) (site.sshUser or "root") ]) site.hosts"""
+    listed = json.loads(nix(unreadable, "eval", "--json", "--file", "site.nix", "--apply", fields))
+    hosts = [_parse_host(name, *values) for name, values in listed.items()]
     if not hosts or len({host.address for host in hosts}) < len(hosts):
         raise Failure("site.nix has no host, or two with the same address", "give each host its own address")
     return hosts
 
 
-def _parse_host(name: str, address: str, witness: object) -> Host:
+def _parse_host(name: str, address: str, witness: object, user: object) -> Host:
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", name):
         raise Failure(f"{name!r} in site.nix is not a valid host name", "use lower-case letters, digits and inner hyphens")
     if not isinstance(witness, bool):
         raise Failure(f"hosts.{name}.witness in site.nix is {witness!r}", "set it to true or false, without quotes")
+    if not isinstance(user, str) or not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]*", user):
+        raise Failure(f"sshUser in site.nix is {user!r}", "set it to the name of a user, in quotes")
     try:
-        return Host(name, str(ipaddress.ip_address(address)), is_witness=witness)
+        return Host(name, str(ipaddress.ip_address(address)), is_witness=witness, user=user)
     except ValueError:
         raise Failure(f"hosts.{name}.address in site.nix is {address!r}", "set it to the host's IP address") from None
 

@@ -70,7 +70,7 @@ def read(host: Host) -> dict[str, str]:
         sections = parse_sections(host.run("read its configuration", Path(__file__).with_name("survey.sh").read_text()))
     except Unreachable as error:
         raise Failure(error.message,
-                      f"check that `ssh root@{host.address}` logs in with a key; "
+                      f"{host.login_hint}; "
                       f"to leave it out, run `nix run .#survey -- --skip {host.name}`") from None
     if sections["architecture"] not in (("x86_64", "aarch64") if host.is_witness else ("x86_64",)):
         raise Failure(f"{host.name}: the template is for x86_64 hosts, and only a witness can be aarch64",

@@ -32,10 +32,16 @@ class Systems:
         return next((row[0] for row in rows(self.host["devices"]) if row[1:] == [path]), path)
 
 
-def parse_systems(output: str) -> Systems:
+def parse_subjects(output: str) -> defaultdict[str, Texts]:
+    """Reads lines of the form `SUBJECT.KEY VALUE`."""
     subjects: defaultdict[str, Texts] = defaultdict(lambda: defaultdict(str))
     for subject, key, value in re.findall(r"^(\w+)\.(\S+) (.*\n)", output, re.MULTILINE):
         subjects[subject][key] += value
+    return subjects
+
+
+def parse_systems(output: str) -> Systems:
+    subjects = parse_subjects(output)
     return Systems(subjects["booted"], subjects["new"], subjects["host"])
 
 

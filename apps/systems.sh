@@ -3,6 +3,7 @@
 # Each line is a key, a space and a value. systems.py reads them.
 # Usage: BOOTED_SYSTEM NEW_SYSTEM
 export LC_ALL=C
+login=${SUDO_USER:-root}
 
 emit() { awk -v key="$subject.$1" '{ print key, $0 }'; }
 # Prints those of the files that exist, each with a final newline.
@@ -103,7 +104,8 @@ describe_system() {
     sed -nE 's/(^Name=|.*\bNAME:?=")([^"]*).*/\2/p' | emit link-names
   show "$system/etc/ssh/sshd_config" | emit sshd
   host_keys | emit host-keys
-  show "$system/etc/ssh/authorized_keys.d/root" | emit keys
+  show "$system/etc/ssh/authorized_keys.d/$login" | emit keys
+  show "$system/etc/sudoers" | emit sudoers
 }
 
 # Prints the modules that drive these devices, and the buses above them.
@@ -136,9 +138,10 @@ drivers /sys/block/*d[a-z]*/device /sys/block/mmcblk*/device /sys/class/nvme/*/d
 drivers /sys/class/net/*/device | emit card-drivers
 show /proc/modules | awk '/^(dm_|raid[0-9]|bcache )/ && $3 > 0 { print $1 }' | emit layer-drivers
 grep -ls O /sys/module/*/taint | cut -d / -f 4 | emit external-drivers
-id -Gn | emit groups
+echo "$login" | emit login
+id -Gn "$login" | emit groups
 echo "${SSH_CONNECTION-}" | emit connection
-show /root/.ssh/authorized_keys | emit keys
+show "$(getent passwd "$login" | cut -d : -f 6)/.ssh/authorized_keys" | emit keys
 ip -json -details address | emit links
 ip -json -4 route show default | emit routes4
 ip -json -6 route show default | emit routes6

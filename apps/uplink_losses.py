@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
 from facts import Table
-from systems import Loss, Systems, Texts
+from systems import Loss, Systems, Texts, rows
 
 # The units that configure addresses which the system does not declare.
 CLIENTS = {"dhcpcd.service": "DHCP", "NetworkManager.service": "NetworkManager", "connman.service": "ConnMan",
@@ -173,14 +173,21 @@ def is_allowed(config: str, kind: str, names: list[str]) -> bool:
             and not any(fnmatchcase(name, each) for name in names for each in denied))
 
 
-def admits_root(system: Texts, port: str, groups: list[str]) -> bool:
+def admits(system: Texts, port: str, user: str, groups: list[str]) -> bool:
     general = re.split(r"(?im)^\s*Match ", system["sshd"])[0]
     ports = re.findall(r"(?im)^\s*(?:Port +|ListenAddress +\S+:)(\d+)$", general) or ["22"]
     permissions = set(re.findall(r"(?im)^\s*PermitRootLogin +(\S+)", system["sshd"]))
-    if permissions and permissions <= {"no", "forced-commands-only"}:
+    if user == "root" and permissions and permissions <= {"no", "forced-commands-only"}:
         return False
     is_listening = bool({"sshd.service", "sshd.socket"} & set(system["units"].split())) and port in ports
-    return is_listening and is_allowed(general, "Users", ["root"]) and is_allowed(general, "Groups", groups)
+    return is_listening and is_allowed(general, "Users", [user]) and is_allowed(general, "Groups", groups)
+
+
+def has_sudo(system: Texts, user: str, groups: list[str]) -> bool:
+    """Returns whether the last rule for all commands that names the user needs no password."""
+    names = {"ALL", user, *(f"%{group}" for group in groups)}
+    rules = [row for row in rows(system["sudoers"]) if row[0] in names and row[-1].endswith("ALL")]
+    return bool(rules) and "NOPASSWD" in " ".join(rules[-1])
 
 
 def keys(texts: Texts) -> set[str]:
@@ -189,11 +196,14 @@ def keys(texts: Texts) -> set[str]:
 
 def login_losses(systems: Systems, port: str) -> Iterator[Loss]:
     groups = systems.host["groups"].split()
-    if admits_root(systems.booted, port, groups) and not admits_root(systems.new, port, groups):
-        yield Loss(f"does not admit root over SSH on port {port}")
+    user = systems.host["login"].strip() or "root"
+    if admits(systems.booted, port, user, groups) and not admits(systems.new, port, user, groups):
+        yield Loss(f"does not admit {user} over SSH on port {port}")
+    if user != "root" and has_sudo(systems.booted, user, groups) and not has_sudo(systems.new, user, groups):
+        yield Loss(f"does not let {user} use sudo without a password")
     old = keys(systems.booted)
     if lost := old - keys(systems.new) - keys(systems.host):
-        yield Loss(f"lacks {len(lost)} of root's {len(old)} SSH keys", is_critical=lost == old, needs_login=True)
+        yield Loss(f"lacks {len(lost)} of {user}'s {len(old)} SSH keys", is_critical=lost == old, needs_login=True)
 
 
 def host_keys(system: Texts) -> dict[str, str]:

@@ -37,6 +37,7 @@ let
         blixard.nixosModules.default
         (import ./agent.nix { inherit site; })
         ./generations.nix
+        ./login.nix
         { imports = lib.optional (isWitness name) ./witness.nix; }
         (file "host.nix")
         (surveyed "hardware-${name}.nix" lib.id)

@@ -18,7 +18,7 @@
     {
       nixosConfigurations = import ./cluster.nix { inherit inputs; };
       apps = builtins.mapAttrs (_: apps: { inherit (apps) deploy survey; }) blixard.apps;
-      # The systems of all hosts, as result/NAME. Building them together evaluates the VMs only once.
+      # The systems of all hosts, as result/NAME. `nix run .#deploy` builds the same systems with less memory.
       packages.x86_64-linux.hosts = nixpkgs.legacyPackages.x86_64-linux.linkFarm "hosts" (
         nixpkgs.lib.mapAttrs (_: host: host.config.system.build.toplevel) self.nixosConfigurations
       );

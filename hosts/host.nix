@@ -9,5 +9,5 @@
   ...
 }:
 {
-  users.users.root.openssh.authorizedKeys.keys = [ site.sshKey ];
+  users.users.${site.sshUser or "root"}.openssh.authorizedKeys.keys = [ site.sshKey ];
 }

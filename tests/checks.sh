@@ -77,8 +77,9 @@ evaluation_checks() {
   if nix-instantiate --find-file nixpkgs/nixos microvm/nixos-modules >/dev/null 2>&1; then
     check "evaluation of the flake" "$here/evaluation/run"
     check "evaluation of surveyed hosts" python3 "$here/evaluation/check_survey.py"
+    check "evaluation in parts" python3 -B "$here/evaluation/check_parts.py"
   else
-    skip "evaluation of the flake and of surveyed hosts" "they need nixpkgs: export NIX_PATH=\$(tests/fetch-inputs)"
+    skip "evaluation of the flake, of surveyed hosts and in parts" "they need nixpkgs: export NIX_PATH=\$(tests/fetch-inputs)"
   fi
 }
 

@@ -13,6 +13,7 @@ class LocalHostTest(unittest.TestCase):
     def setUp(self) -> None:
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.enterContext(mock.patch.dict(os.environ, PATH=f"{self.root}/bin:{os.environ['PATH']}"))
+        os.environ.pop("SUDO_USER", None)
         self.program("ssh", "echo 'welcome {user}'; exec sh -eu")
         self.host = Host("alpha", "192.0.2.1")
 

@@ -59,10 +59,8 @@ class Generations(LocalHostTest):
         deploy.install({self.host: str(self.root)}, mock.Mock(), is_for_next_boot=True, timeout=0)
 
     def test_a_system_has_a_gc_root_from_its_copy_until_its_installation(self):
-        (self.root / "alpha").symlink_to(self.root)
-        self.program("nix", f"""[ $1 = build ] || exec test -L {self.root}/gcroots/*
-                                echo '[{{"outputs": {{"out": "{self.root}"}}}}]'""")
-        deploy.build_and_copy([self.host], is_dry_run=False)
+        self.program("nix", f"exec test -L {self.root}/gcroots/*")
+        deploy.copy_systems({self.host: str(self.root)}, is_dry_run=False)
         self.install("")
         self.assertEqual(list(self.root.glob("gcroots/*")), [])
 

@@ -10,15 +10,17 @@ from unittest import mock
 from outcome import errors_of, report, wait_for_status
 from remote import Failure
 
+SUBJECT = {"kind": "instance", "name": "web-0"}
 
-def conclude(current="own", state="running", update=None, error=None):
+
+def conclude(current="own", state="running", update=None, error=None, vms=None):
     """Reports on a cluster that had the same status before the deployment."""
     status = {
         "cluster": {"quorum": True},
         "nodes": [{"name": "alpha"}],
         "vms": [{"name": "web", "instance": "web-0", "state": state}],
         "updates": [{"vm": "web", "state": update}] if update else [],
-        "problemDetails": [{"code": error, "subject": {"name": "web-0"}, "severity": "error"}] if error else [],
+        "problemDetails": [{"code": error, "subject": SUBJECT, "severity": "error"}] if error else [],
     }
     responses = {"status": status, "manifest": {"heads": [{"hash": "own"}, {"hash": current}]},
                  "check-manifest": {"hash": "own"}}
@@ -27,14 +29,19 @@ def conclude(current="own", state="running", update=None, error=None):
         return json.dumps(responses[script.partition("blixard")[2].split()[0]])
 
     host = SimpleNamespace(name="alpha", run=run, read=run)
-    with contextlib.redirect_stdout(io.StringIO()):
-        report([host], errors_of(status), timeout=0)
+    with contextlib.redirect_stdout(io.StringIO()), mock.patch("outcome.declared_path", lambda _: "/manifest"):
+        report([host], errors_of(status), timeout=0, vms=vms)
 
 
 class Outcomes(unittest.TestCase):
     def test_an_earlier_error_is_excused_unless_it_is_a_failed_update(self):
         conclude(error="backup-failed")
         self.assertRaisesRegex(Failure, "has failed", conclude, update="returned", error="update-rolled-back")
+
+    def test_only_the_updates_of_the_deployed_vms_count(self):
+        conclude(update="going", state="pending", vms=["db"])
+        conclude(update="returned", error="update-rolled-back", vms=["db"])
+        self.assertRaisesRegex(Failure, "has failed", conclude, update="returned", error="update-rolled-back", vms=["web"])
 
     def test_an_instance_must_start_unless_it_crashed_before(self):
         conclude(state="starting", error="instance-crash-loop")

@@ -39,6 +39,15 @@ class Losses(PreviewTest):
         self.assertEqual(self.losses(), [])
         self.assertEqual(preview.show_losses(self.host, self.new, is_for_next_boot=True), ["lacks 1 of root's 2 SSH keys"])
 
+    def test_another_login_than_root_needs_its_key_and_sudo(self):
+        os.environ["SUDO_USER"] = "nobody"
+        self.write("booted/etc/ssh/authorized_keys.d/nobody", "ssh AAAA1\n")
+        self.write("booted/etc/sudoers", "nobody ALL=(ALL:ALL) SETENV: NOPASSWD: ALL\n")
+        self.write("new/etc/ssh/authorized_keys.d/root", "ssh AAAA1\n")
+        self.write("new/etc/sudoers", "nobody ALL=(ALL:ALL) NOPASSWD: ALL\nALL ALL=(ALL:ALL) SETENV: ALL\n")
+        self.assertEqual(self.losses(),
+                         ["does not let nobody use sudo without a password", "lacks 1 of nobody's 1 SSH keys"])
+
     def serve_keys(self, system, *paths):
         self.write(f"{system}/etc/ssh/sshd_config", "".join(f"HostKey {path}\n" for path in paths))
 
@@ -163,7 +172,8 @@ class Plans(PreviewTest):
         super().setUp()
         current = self.write("manifest.json", json.dumps({"vms": {"nas": {"needs": ["mount:/nas"]}}}))
         self.enterContext(mock.patch("preview.MANIFEST", str(current)))
-        self.manifest = self.write(f"new{current}", json.dumps({"vms": {"db": {"runners": ["one"]}}}))
+        self.manifest = self.write("new.json", json.dumps({"vms": {"db": {"runners": ["one"]}}}))
+        self.new = str(self.manifest)
 
     def test_removals_are_found_even_if_the_agent_cannot_plan(self):
         self.program("blixard", "echo unknown field >&2; exit 1")

@@ -46,14 +46,14 @@ class Rehearsals(LocalHostTest):
         self.program("blixard", f"case $3 in /pinned/*) echo '{plan}';; /old/*) echo {{}};; *) exit 1;; esac")
         systems = {Host(name, "192.0.2.1"): f"/{name}" for name in ["down", "old", "pinned"]}
         arguments = argparse.Namespace(dry_run=False, skip=[], boot=False, accept_loss=[], rehearse=False, timeout=1)
-        steps = dict.fromkeys(["check_survey", "share_secret", "install", "report"], mock.DEFAULT)
+        steps = dict.fromkeys(["check_survey", "share_secret", "install", "report", "copy_systems"], mock.DEFAULT)
         with (
-            mock.patch.multiple(deploy, build_and_copy=lambda *_, **__: systems, **steps,
+            mock.patch.multiple(deploy, build_systems=lambda *_: systems, **steps,
                                 show_losses=lambda *_, **__: [], show_plan=lambda *_: [],
                                 find_member=lambda hosts: (hosts[0], {"nodes": [{"name": "old"}]})) as mocks,
             mock.patch.multiple("sys", stdin=mock.Mock(isatty=lambda: True, readline=lambda: "n"), stderr=self.output),
         ):
-            self.assertRaisesRegex(Failure, "cancelled", deploy.deploy, list(systems), mock.Mock(), arguments)
+            self.assertRaisesRegex(Failure, "cancelled", deploy.deploy, list(systems), mock.Mock(), mock.Mock(), arguments)
         self.assertIn("Stop using db-0:/var/lib/postgresql/16? [y/N]", self.output.getvalue())
         mocks["install"].assert_not_called()
 
@@ -67,9 +67,10 @@ class Rehearsals(LocalHostTest):
     def test_a_failure_stops_the_deployment_before_any_switch(self):
         self.program("blixard", "exit 4")
         arguments = argparse.Namespace(dry_run=False, skip=[], boot=False, accept_loss=[], rehearse=True, timeout=1)
-        steps = dict.fromkeys(["check_survey", "share_secret", "install", "report"], mock.DEFAULT)
-        with mock.patch.multiple(deploy, build_and_copy=lambda *_, **__: {self.host: "/system"}, **steps,
+        steps = dict.fromkeys(["check_survey", "share_secret", "install", "report", "copy_systems"], mock.DEFAULT)
+        with mock.patch.multiple(deploy, build_systems=lambda *_: {self.host: "/system"}, **steps,
                                  show_losses=lambda *_, **__: [], show_plan=lambda *_: [],
                                  find_member=lambda _: (self.host, {"nodes": [{"name": "alpha"}]})) as mocks:
-            self.assertRaisesRegex(Failure, "has failed its rehearsal", deploy.deploy, [self.host], mock.Mock(), arguments)
+            self.assertRaisesRegex(Failure, "has failed its rehearsal",
+                                   deploy.deploy, [self.host], mock.Mock(), mock.Mock(), arguments)
         mocks["install"].assert_not_called()

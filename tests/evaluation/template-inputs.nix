@@ -7,7 +7,7 @@
 }:
 let
   nixpkgs = {
-    legacyPackages = lib.genAttrs [ "aarch64-linux" "x86_64-linux" ] (
+    legacyPackages = lib.genAttrs [ "aarch64-darwin" "aarch64-linux" "x86_64-linux" ] (
       system: import pkgs.path { inherit system; }
     );
     lib = lib // {

@@ -135,6 +135,16 @@ def override_inputs(nixpkgs: str, microvm: str) -> str:
     return " ".join(f"--override-input {name} 'path:{path}'" for name, path in inputs.items())
 
 
+def add_to_store(source: str) -> str:
+    """Returns a copy of a flake input in the store. Nix would read any other directory again in each evaluation."""
+    return shell(f"nix store add-path --name source '{source}'", ROOT).strip()
+
+
+def write_lock(flake: Path, nixpkgs: str, microvm: str) -> None:
+    """Locks a flake to these sources, for programs that pass no options to Nix. The second run restores `follows`."""
+    shell(f"nix flake lock {override_inputs(nixpkgs, microvm)}; nix flake lock", flake)
+
+
 def main(scratch: Path) -> None:
     sources = find_sources()
     isolate(scratch)

@@ -21,7 +21,7 @@ PACKAGES = """
     nix-bin socat busybox-static openssh-client dropbear-bin openssh-sftp-server sqlite3 e2fsprogs
     fdisk qemu-utils xz-utils avahi-daemon libnss-mdns nftables rclone
     qemu-system-x86 ovmf virtiofsd restic dnsmasq-base wireguard-tools wireguard-go systemd-resolved iperf3
-    conntrack haproxy wrk
+    conntrack haproxy wrk sudo
 """.split()
 # QEMU is that of the backports, as new as on NixOS. SUITE's own is the oldest that can migrate guests and replicate volumes.
 # Its earliest version is used, because QEMU 11.1 cannot load the virtio devices of late ones.

@@ -20,6 +20,7 @@ WEIGHTS: dict[str, float] = {
     # These are busy for minutes, and would approach their time limits with a smaller share.
     "scenario the_page_*": 1,
     "scenario getting_started_works_as_written": 1,
+    "scenario one_vm_is_deployed_alone": 0.8,
     "scenario the_docs_examples_run": 0.8,
     "scenario firewalls_match_their_model": 0.8,
     "scenario a_cluster_heals_during_maintenance": 0.8,

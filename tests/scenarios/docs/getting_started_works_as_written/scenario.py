@@ -58,18 +58,20 @@ ExecStart=/usr/bin/tail -f /dev/null
 
 hosts = [alpha, beta, gamma]
 computer = scratch / "computer"
+changed_runners = []
 PROGRAMS = {
     "ssh": f"""exec {shutil.which("ssh")} -F none -i {scratch}/key -o UserKnownHostsFile={scratch}/known \\
   -o StrictHostKeyChecking=accept-new -o LogLevel=ERROR -o BatchMode=yes "$@"
 """,
-    # The rig's guests respond with a different greeting.
+    # The rig's guests respond with a different greeting, whatever their runner.
     "curl": rf"""{shutil.which("curl")} --silent --noproxy '*' --max-time 2 "$1" |
-sed -n 's/\(.*\) answers, boot .*/hello from \1/p'
+sed -n "s/\(.*\) answers, boot .*/$(cat {scratch}/greeting) from \1/p"
 """,
     "nix": f"""case "$*" in
 "flake init -t $BLIXARD_FLAKE") cp {TEMPLATE}/* . ;;
 "run .#"*) app=${{2#.#}}; shift 2; [ $# = 0 ] || shift; exec {sys.executable} -B {TESTS.parent}/apps/$app.py "$@" ;;
-"eval "*) exec {shutil.which("nix")} "$@" --store dummy:// ;;
+"eval "*").parts "*) grep -q goodbye web.nix; cat {scratch}/parts.json ;;
+"eval --json --file "*) exec {shutil.which("nix")} "$@" --store dummy:// ;;
 "build .#hosts --json "*) ls facts-gamma.json hardware-gamma.nix > /dev/null
   echo '[{{"outputs": {{"out": "{scratch}/built"}}}}]' ;;
 "copy "*) [ "$(ssh "${{4#ssh://}}" nix-store --add /srv/new)" = "$5" ] ;;
@@ -102,12 +104,28 @@ def install_nixos(host):
     (host.root / "etc/systemd/system/multi-user.target.wants/sshd.service").symlink_to("../sshd.service")
 
 
+def prepare_change(deployed):
+    """Provides what Nix evaluates for `--vm web`. one_vm_is_deployed_alone has the real Nix."""
+    summary = {"needs": []}
+    outline = json.dumps({"modulesHash": "same", "summaries": {"web": summary}})
+    for host in hosts:
+        host.succeed(f"echo {shlex.quote(outline)} > /srv/files/etc/blixard/summaries.json")
+        changed_runners[:] = [add_changed_runner(host, runner) for runner in deployed["vms"]["web"]["runners"]]
+    part = {"entry": deployed["vms"]["web"] | {"runners": changed_runners}, "summary": summary, "imageChecks": [],
+            "warnings": []}
+    settings = {key: value for key, value in deployed.items() if key not in ("services", "vms")}
+    put(scratch / "parts.json",
+        json.dumps({"modulesHash": "same", "names": ["web"], "clusterSettings": settings, "parts": {"web": part}}))
+    put(scratch / "greeting", "hello")
+
+
 def prepare_systems():
     path = "/srv/files/etc/blixard/manifest.json"
     wanted = json.loads(alpha.succeed(f"cat {path}"))
     wanted["vms"]["web"] = tunnels.attached(hosts, "web", wanted["vms"]["web"])
     for host in hosts:
         host.succeed(f"echo {shlex.quote(json.dumps(wanted))} > {path}; install -D -t /srv/new/etc/blixard {path}")
+    prepare_change(wanted)
     system = alpha.succeed("nix-store --add /srv/new").strip()
     (scratch / "built").mkdir()
     for host in hosts:
@@ -171,6 +189,11 @@ def follow(prose):
         lost.start()
         lost.wait_for_open_port(22)
         lost = None
+    if "evaluates only that VM" in prose:
+        for replica, runner in enumerate(changed_runners):
+            host = named(hosts, wait_for_state(alpha, f"web-{replica}", "running")["node"])
+            assert host.succeed(f"readlink {gc_root(f'web-{replica}')}").strip() == runner
+        put(scratch / "greeting", "goodbye")
 
 
 with subtest("three hosts without Blixard"):

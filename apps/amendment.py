@@ -1,0 +1,91 @@
+"""Replaces the entries of some VMs in a manifest, unless hosts or other VMs depend on the change."""
+
+from collections import Counter
+
+from facts import Table
+from remote import Failure
+
+FULL_DEPLOYMENT = "deploy without --vm"
+# The attributes of a manifest that are computed from the VMs.
+OF_VMS = ("firewalls", "services", "vms")
+# What each attribute of a VM's summary describes, in the order of a message. `needs` has its own words.
+TOPICS = {
+    "host": "pinned host",
+    "replicas": "replicas",
+    "privateNetworks": "networks",
+    "addressedNetworks": "networks",
+    "interfaces": "interfaces",
+    "renamedInterfaces": "interfaces",
+    "isBridged": "interfaces",
+    "staticAddresses": "addresses",
+    "hasAddress": "addresses",
+    "forwardedPorts": "forwarded ports",
+    "service": "service",
+    "firewall": "firewall",
+    "canForge": "firewall",
+    "shareSockets": "shares",
+    "vsockCids": "vsock CID",
+    "imageUsb": "USB devices",
+    "uses": "host devices, disks or shares",
+    "sharedInstances": "shared storage",
+    "writtenImages": "disks",
+    "isReplicated": "replication of volumes",
+    "isPrebuilt": "kind of guest",
+}
+NEEDS = {"file": "secret", "directory": "share", "link": "macvtap link", "mount": "shared storage", "usb": "USB device"}
+
+
+def amend(manifest: Table, deployed: Table, source: Table, names: list[str]) -> Table:
+    """Returns the manifest with the entries that these VMs have in the source.
+
+    `deployed` is a host's summaries.json, and `source` the result of `parts` in evaluation.nix.
+    """
+    for name in names:
+        require_declared(name, deployed, source)
+    if source["modulesHash"] != deployed["modulesHash"]:
+        raise Failure("the flake has another version of Blixard than the hosts", FULL_DEPLOYMENT)
+    settings = {key: value for key, value in manifest.items() if key not in OF_VMS}
+    if keys := differing_keys(settings, source["clusterSettings"]):
+        if keys == ["cluster"]:
+            keys = [f"cluster.{key}" for key in differing_keys(settings["cluster"], source["clusterSettings"]["cluster"])]
+        raise Failure(f"settings of the whole cluster have changed: {', '.join(keys)}", FULL_DEPLOYMENT)
+
+    for name in names:
+        if topics := changed_topics(deployed["summaries"][name], source["parts"][name]["summary"]):
+            raise Failure(f"hosts or other VMs depend on these changes of {name}: {', '.join(topics)}", FULL_DEPLOYMENT)
+
+    vms = manifest["vms"] | {name: source["parts"][name]["entry"] for name in names}
+    for runner, count in Counter(runners_of(vms)).items():
+        if count > 1:
+            raise Failure(f"two instances would have the runner {runner}", "list every runner once")
+    return manifest | {"vms": vms}
+
+
+def require_declared(name: str, deployed: Table, source: Table) -> None:
+    is_deployed = name in deployed["summaries"]
+    if name in source["names"]:
+        if not is_deployed:
+            raise Failure(f"{name} is a new VM, which the hosts must know", FULL_DEPLOYMENT)
+    elif is_deployed:
+        raise Failure(f"the flake no longer declares {name}", f"to remove the VM, {FULL_DEPLOYMENT}")
+    else:
+        raise Failure(f"the flake declares no VM named {name!r}", f"use one of: {', '.join(source['names'])}")
+
+
+def differing_keys(old: Table, new: Table) -> list[str]:
+    return [key for key in sorted(old | new) if old.get(key) != new.get(key)]
+
+
+def changed_topics(old: Table, new: Table) -> list[str]:
+    """Names the differences between two summaries of a VM."""
+    keys = differing_keys(old, new)
+    topics = [topic for key, topic in TOPICS.items() if key in keys]
+    for need in sorted(set(old["needs"]) ^ set(new["needs"])):
+        kind, _, name = need.partition(":")
+        topics.append(f"{NEEDS.get(kind, kind)} {name}")
+    # A difference without a name is refused too.
+    return list(dict.fromkeys(topics)) or keys
+
+
+def runners_of(vms: Table) -> list[str]:
+    return [runner for vm in vms.values() for runner in vm["runners"]]

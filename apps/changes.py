@@ -1,0 +1,118 @@
+"""Says what is new in a VM's new runner: the versions of packages, the units, and the revision of the flake."""
+
+import contextlib
+import json
+import re
+import shlex
+from collections import defaultdict
+from pathlib import PurePosixPath
+
+from amendment import runners_of
+from facts import Table
+from outcome import query
+from remote import Host, printable, script_file
+from systems import Texts, parse_subjects
+
+# By runner, because a revision in the manifest would change that with each commit.
+REVISIONS = "/var/lib/blixard-deploy/revisions.json"
+MAX_LISTED = 12
+
+
+def planned_instances(host: Host, manifest: str, status: Table) -> list[Table]:
+    """Returns the instances that a manifest changes. Others may keep running from an older runner that is equivalent."""
+    planned = {change["instance"] for change in query(host, f"plan {shlex.quote(manifest)}").get("changes", [])}
+    return [instance for instance in status.get("vms", []) if instance["instance"] in planned]
+
+
+def show_changes(hosts: list[Host], instances: list[Table], vms: Table, revision: str | None) -> None:
+    """Prints the changes of each of these VMs, from the runner that an instance has now to its declared one."""
+    revisions = read_revisions(hosts)
+    updates = {}
+    for instance in instances:
+        declared = vms.get(instance["name"], {}).get("runners", [])[instance["replica"]:]
+        if declared and instance["runner"] not in ("", declared[0]):
+            updates[instance["name"]] = (instance["runner"], declared[0])
+
+    for name, (old, new) in sorted(updates.items()):
+        heading = f"changes in {name}"
+        if revision or old in revisions:
+            heading += f", from revision {revisions.get(old, 'unknown')} to {revision or 'unknown'}"
+        print(printable("\n  ".join([f"{heading}:", *compare(hosts, old, new)])), flush=True)
+
+
+def compare(hosts: list[Host], old: str, new: str) -> list[str]:
+    """Returns the differences between two runners, according to the first host that has both."""
+    for host in hosts:
+        found = parse_subjects(host.read("compare the runners", script_file("changes.sh", old, new)))
+        if not found["host"]["exists"]:
+            continue
+
+        lines = version_changes(found["host"]["packages"])
+        if len(lines) > MAX_LISTED:
+            command = f"nix store diff-closures {old} {new}"
+            lines[MAX_LISTED:] = [f"and {len(lines) - MAX_LISTED} more packages; on {host.name}, run `{command}`"]
+        if found["old"]["exists"] and found["new"]["exists"]:
+            return lines + unit_changes(found["old"], found["new"]) or ["no package version and no unit"]
+        return [*lines, "the guest's own packages and units are not known, because the runner does not refer to them"]
+    return ["not known, because no host has both runners"]
+
+
+def version_changes(output: str) -> list[str]:
+    """Returns the lines of `nix store diff-closures` that have a version, without their colours and sizes."""
+    lines = []
+    for line in re.sub(r"\x1b\[[0-9;]*m", "", output).splitlines():
+        name, _, versions = re.sub(r",? [+-][\d.]+ [KMG]iB$", "", line).rpartition(": ")
+        if "→" in versions and re.search(r"\d", versions):
+            lines.append(f"{name}: {versions.replace('∅', 'none')}")
+    return lines
+
+
+def unit_changes(old: Texts, new: Texts) -> list[str]:
+    before = files_by_unit(old["units"])
+    after = files_by_unit(new["units"])
+    groups = {
+        "new": after.keys() - before.keys(),
+        "changed": {unit for unit in before.keys() & after.keys() if before[unit] != after[unit]},
+        "removed": before.keys() - after.keys(),
+    }
+    lines = []
+    for label, units in groups.items():
+        names = sorted(units)
+        if len(names) > MAX_LISTED:
+            names[MAX_LISTED:] = [f"and {len(names) - MAX_LISTED} more"]
+        if names:
+            lines.append(f"{label} units: {', '.join(names)}")
+    return lines
+
+
+def files_by_unit(checksums: str) -> dict[str, set[str]]:
+    """Groups the lines of `sha256sum` by unit. A drop-in belongs to its unit, and so does a link that enables it."""
+    files = defaultdict(set)
+    for line in checksums.splitlines():
+        path = PurePosixPath(line.partition("  ")[2])
+        is_drop_in = path.parent.suffix == ".d"
+        files[path.parent.stem if is_drop_in else path.name].add(line)
+    return files
+
+
+def read_revisions(hosts: list[Host]) -> dict[str, str]:
+    """Reads the record of every host, because one may have been skipped. It is only for the plan, so it may be damaged."""
+    revisions: dict[str, str] = {}
+    for host in hosts:
+        with contextlib.suppress(ValueError, TypeError):
+            revisions |= json.loads(host.read("read the revisions", f"cat {REVISIONS} 2> /dev/null || true"))
+    return revisions
+
+
+def record_revision(hosts: list[Host], status: Table, vms: Table, names: list[str], revision: str | None) -> None:
+    """Records that the named VMs are from this revision. The runners of instances stay known, because an update may fail."""
+    in_use = {instance["runner"] for instance in status.get("vms", [])} | set(runners_of(vms))
+    revisions = {runner: known for runner, known in read_revisions(hosts).items() if runner in in_use}
+    if revision:
+        revisions |= dict.fromkeys(runners_of({name: vms[name] for name in names}), revision)
+    if not revisions:
+        return
+
+    text = shlex.quote(json.dumps(revisions))
+    for host in hosts:
+        host.run("record the revision", f"mkdir -p {PurePosixPath(REVISIONS).parent}; printf %s {text} > {REVISIONS}")

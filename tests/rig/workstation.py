@@ -1,0 +1,76 @@
+"""A workstation that runs the apps with the hosts' release of Nix, and logs in as a user with sudo.
+
+Its store is in its own directory. A derivation finds only BusyBox, as /bin/sh and /bin/busybox.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from image import LOADER, image, put
+from install import TESTS
+from machine import Machine
+
+USER = "admin"
+SSH_SERVER = "[Service]\nExecStart=/usr/sbin/dropbear -F -R -s -w\n"
+# It kills the app once the n-th script with a certain line has run.
+SSH = """#!/bin/sh
+ssh() {{ {ssh} -F none -i {home}/key -o UserKnownHostsFile={home}/known -o StrictHostKeyChecking=accept-new \\
+  -o LogLevel=ERROR -o BatchMode=yes "$@"; }}
+case "${{KILL_AFTER:-}} $*" in " "* | *nix-store* | *" -O "*) ssh "$@"; exit ;; esac
+script=$(cat)
+printf '%s\\n' "$script" | ssh "$@" || exit
+printf '%s\\n' "$script" | grep -E "$KILL_AFTER" >> {home}/matches
+[ "$(wc -l < {home}/matches)" -lt "$KILL_COUNT" ] || kill -KILL $PPID
+"""
+
+
+class Workstation:
+    def __init__(self, home: Path, hosts: Sequence[Machine]) -> None:
+        """Prepares the hosts for logins. Call it before they boot."""
+        self.flake = home / "flake"
+        self._home = home
+        self._hosts = hosts
+        root = image() / "root"
+        libraries = root / Path(LOADER).parent.relative_to("/")
+        put(home / "bin/nix", f'#!/bin/sh\nexec {root}{LOADER} --library-path {libraries} {root}/usr/bin/nix "$@"\n', 0o755)
+        put(home / "bin/ssh", SSH.format(ssh=shutil.which("ssh"), home=home), 0o755)
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / "key"], check=True)
+
+        settings = [f"store = {home}/root", "build-users-group =", "substituters =", "build-hook =", "flake-registry =",
+                    f"sandbox-paths = /bin/sh={root}/usr/bin/busybox /bin/busybox={root}/usr/bin/busybox"]
+        self._environment = {"PATH": f"{home}/bin:{os.environ['PATH']}", "HOME": str(home), "LANG": "C.UTF-8",
+                             "NIX_CONFIG": "\n".join(settings)}
+
+        addresses = "".join(f'hosts.{host.name}.address = "192.168.1.{host.number}"; ' for host in hosts)
+        put(self.flake / "site.nix", f'{{ sshUser = "{USER}"; {addresses}}}')
+        for host in hosts:
+            (host.root / "etc/dropbear").mkdir(exist_ok=True)
+            put(host.root / "etc/sudoers.d/admin", f"{USER} ALL=(ALL) NOPASSWD: ALL\n", 0o440)
+            put(host.root / "etc/systemd/system/sshd.service", SSH_SERVER)
+            (host.root / "etc/systemd/system/multi-user.target.wants/sshd.service").symlink_to("../sshd.service")
+
+    def admit(self) -> None:
+        """Creates the user on the hosts, once they have booted."""
+        key = (self._home / "key.pub").read_text().strip()
+        for host in self._hosts:
+            host.succeed(f"useradd --create-home {USER}", f"mkdir /home/{USER}/.ssh",
+                         f"echo '{key}' > /home/{USER}/.ssh/authorized_keys")
+            host.wait_for_open_port(22)
+
+    def commit(self) -> str:
+        """Commits the flake, and returns the revision."""
+        script = "git init -q; git add .; git -c user.name=test -c user.email= commit -qm test; git rev-parse HEAD"
+        return subprocess.check_output(["sh", "-ec", script], cwd=self.flake, env=self._environment, text=True).strip()
+
+    def run(self, app: str, *arguments: str, kill_after: str = "", count: int = 1) -> tuple[int, str]:
+        """Returns an app's exit status and output. It is killed after `count` scripts with a line like `kill_after`."""
+        put(self._home / "matches", "")
+        done = subprocess.run(
+            [sys.executable, "-B", TESTS.parent / f"apps/{app}.py", *arguments], cwd=self.flake, text=True, check=False,
+            env=self._environment | {"KILL_AFTER": kill_after, "KILL_COUNT": str(count)},
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=120)
+        return done.returncode, done.stdout
