@@ -21,6 +21,12 @@ pub fn start_time(pid: Pid) -> Option<u64> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
+/// Returns whether a process exists, and has root as its real user.
+pub fn is_root(pid: Pid) -> bool {
+    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
+    status.lines().any(|line| line.starts_with("Uid:\t0\t"))
+}
+
 /// Waits until a process exits or `until` passes. Returns which processes have exited.
 pub fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result<[bool; N]> {
     let mut fds = processes.map(|fd| PollFd::new(fd, PollFlags::IN));

@@ -21,6 +21,8 @@ use crate::runner::Runner;
 
 /// Interval between shutdown requests. They are repeated because a guest that is still booting misses them.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a hypervisor may take to exit after it has closed its sockets and its view, which fails every request.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for each response of the guest agent.
 const GUEST_AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -144,7 +146,7 @@ fn wait_for_main(
         let until = deadline.min(Instant::now() + REQUEST_INTERVAL);
         let has_script_worked = script.map(|script| run_script(script, main, until)).transpose()?;
         is_requested |= is_delivered || has_script_worked == Some(true);
-        if wait(&[main], if is_requested { until } else { Instant::now() })? == [true] {
+        if wait(&[main], if is_requested { until } else { Instant::now() + EXIT_TIMEOUT })? == [true] {
             return Ok(ExitCause::Shutdown);
         }
         if !is_requested {
@@ -232,6 +234,17 @@ mod tests {
         assert_eq!(outcome.unwrap(), ExitCause::StopTimeout);
         assert!(Instant::now() >= deadline && child.try_wait().unwrap().is_none());
         child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_request_that_fails_because_the_hypervisor_is_exiting_is_not_the_cause() {
+        let (mut child, main) = spawn_idle_process();
+        let outcome = wait_for_main(&main, distant_deadline(), || {
+            child.kill().unwrap();
+            Ok(ShutdownRequest { is_delivered: false, script: None })
+        });
+        assert_eq!(outcome.unwrap(), ExitCause::Shutdown);
         child.wait().unwrap();
     }
 

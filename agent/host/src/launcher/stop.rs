@@ -16,7 +16,7 @@ use crate::account::{self, AccountIds};
 use crate::fence::processes_of;
 use crate::hypervisor::holds::{Connection, Holds};
 use crate::hypervisor::shutdown::{self, ShutdownError};
-use crate::process::wait;
+use crate::process::{is_root, wait};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -40,6 +40,10 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
     let installed = run_dir.vm(id).read().map_err(file_error(&id))?;
     let Some(pid) = main else { return Ok(()) };
     let Some(installed) = installed else { return Ok(()) };
+    // The unit's own steps run as root, before or after the hypervisor. A failed request would replace the cause of its exit.
+    if is_root(pid) && installed.account.user != "root" {
+        return Ok(());
+    }
     let main = match pidfd_open(pid, PidfdFlags::empty()) {
         Ok(fd) => fd,
         Err(rustix::io::Errno::SRCH) => return Ok(()),
