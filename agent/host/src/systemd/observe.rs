@@ -76,7 +76,12 @@ async fn add_loaded_units(bus: &Bus, observed: &mut Observed) -> Result<Vec<Load
     let phases = try_join_all(phases).await.map_err(|source| UnitsError::List { source })?;
 
     let mut vms = Vec::new();
-    for ((name, _, _, _, sub_state, _, object, ..), phase) in rows.into_iter().zip(phases) {
+    for ((name, _, _, active, sub_state, _, object, ..), phase) in rows.into_iter().zip(phases) {
+        // systemd keeps a stopped unit loaded while another refers to it. Its stop would then never be complete.
+        if active == "inactive" && phase == UnitPhase::Inactive {
+            continue;
+        }
+
         let of_vm = [VM_PREFIX, AUTO_PREFIX].into_iter().find_map(|prefix| instance_of::<InstanceId>(&name, prefix));
         if let Some(instance) = of_vm {
             if sub_state == "start" {
