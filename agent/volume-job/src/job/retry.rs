@@ -78,10 +78,14 @@ impl Job {
 
     /// Returns whether a start, stop or move explains the failure of an attempt.
     fn is_interrupted(&self, error: &JobError, before: &Presence) -> bool {
-        // A stopped VM may have run and stopped again.
-        if matches!(error, JobError::Operation(OperationError::Changed)) {
-            return true;
+        match error {
+            // A stopped VM may have run and stopped again.
+            JobError::Operation(OperationError::Changed) => return true,
+            // Such a link also fails each start, so the VM is in a crash loop and would never settle.
+            JobError::Operation(OperationError::Link(_) | OperationError::ForeignLink(_)) => return false,
+            _ => {}
         }
+
         let began = Instant::now();
         loop {
             let now = self.presence();
