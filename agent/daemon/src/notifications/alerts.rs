@@ -47,6 +47,23 @@ impl Key {
         ProblemCode::ALL.iter().find(|code| self.is(**code)).map(|code| class(*code))
     }
 
+    /// Returns whether this is a failed update, and `other` is about one of that VM's instances.
+    pub fn is_failed_update_of(&self, other: &Self) -> bool {
+        let vm = other.name.rsplit_once('-').filter(|_| other.kind == "instance").map(|(vm, _)| vm);
+        (self.is(ProblemCode::UpdateHalted) || self.is(ProblemCode::UpdateRolledBack)) && vm == Some(&self.name)
+    }
+
+    /// Returns whether a bad release can cause this problem of an instance.
+    pub fn follows_bad_release(&self) -> bool {
+        let codes = [
+            ProblemCode::InstanceFailed,
+            ProblemCode::InstanceUnready,
+            ProblemCode::InstanceCrashLoop,
+            ProblemCode::InstanceDown,
+        ];
+        codes.into_iter().any(|code| self.is(code))
+    }
+
     /// Returns whether the loss of a host causes this problem too, so that one message covers both.
     pub fn follows_host_loss(&self) -> bool {
         matches!(self.class(), Some(Class::Consequence | Class::SlowConsequence))
@@ -253,6 +270,18 @@ impl<'a> Situation<'a> {
         self.status.problem_details.iter().rev().map(alert).collect()
     }
 
+    /// Returns the subjects of the instances whose failure would fail an update, which has a message of its own.
+    pub fn updating(&self) -> Vec<Key> {
+        let updating = self.status.instances.iter().filter(|instance| self.is_updating(&instance.vm));
+        updating.map(|one| Key { kind: "instance".to_owned(), name: one.name.clone(), ..Key::default() }).collect()
+    }
+
+    /// Returns whether the update of `vm` is under way, and has neither failed nor come to need an operator.
+    fn is_updating(&self, vm: &str) -> bool {
+        let mut own = self.status.rollouts.iter().filter(|rollout| rollout.vm == vm);
+        own.any(|rollout| rollout.state() == Some(RolloutPhase::Progressing) && rollout.reason.is_empty())
+    }
+
     fn host(&self, key: &Key) -> Option<&proto::Node> {
         if key.kind == "host" { self.hosts.get(key.name.as_str()).copied() } else { None }
     }
@@ -279,6 +308,9 @@ impl<'a> Situation<'a> {
         match key.class() {
             Some(Class::Ignored) => Urgency::Expected,
             _ if is_progressing => Urgency::Expected,
+            _ if key.follows_bad_release() && instance.is_some_and(|one| self.is_updating(&one.vm)) => {
+                Urgency::Transitional
+            }
             _ if is_rebooting && key.kind == "cluster" && key.follows_host_loss() => Urgency::Expected,
             Some(Class::Consequence) if self.is_changing => Urgency::Transitional,
             Some(Class::Consequence) if instance.is_some_and(proto::Instance::about_to_be_placed) => {

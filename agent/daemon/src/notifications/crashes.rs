@@ -25,7 +25,7 @@ const RECENT_EVENTS: u64 = 200;
 /// The crashes of one instance, or the failures of the tasks with one name. The texts describe the latest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Crash {
-    key: Key,
+    pub(super) key: Key,
     message: String,
     hint: String,
     count: u32,

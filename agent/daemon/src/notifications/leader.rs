@@ -91,6 +91,7 @@ impl Leadership {
             now: Instant::now(),
             origin: notifier.origin(self.cluster.clone()),
             alerts: situation.alerts(),
+            updating: situation.updating(),
             is_uncertain: &|key| situation.is_uncertain(key),
         };
         let step = |ledger: &mut Ledger| {

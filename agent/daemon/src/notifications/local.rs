@@ -82,6 +82,7 @@ impl LocalWatch {
             now: Instant::now(),
             origin: notifier.origin(cluster.to_owned()),
             alerts,
+            updating: Vec::new(),
             is_uncertain: &|_: &Key| !has_quorum,
         };
         let step = |ledger: &mut Ledger| {

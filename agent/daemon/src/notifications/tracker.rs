@@ -20,6 +20,8 @@ pub struct Observation<'a> {
     pub now: Instant,
     pub origin: Origin,
     pub alerts: BTreeMap<Key, Alert>,
+    /// The instances whose crashes wait for the outcome of an update.
+    pub updating: Vec<Key>,
     /// Returns whether a problem may still exist although it is not among the alerts.
     pub is_uncertain: &'a (dyn Fn(&Key) -> bool + Sync),
 }
@@ -88,14 +90,18 @@ impl Tracker {
         }
     }
 
-    /// Reports the crashes that are due, apart from those that the message about a crash loop or a failed VM covers.
+    /// Reports the crashes that are due, apart from those that the message about a crash loop, or a failed VM or
+    /// update, covers.
     fn report_crashes(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
         let failing = seen
             .alerts
             .keys()
             .filter(|key| key.is(ProblemCode::InstanceCrashLoop) || key.is(ProblemCode::InstanceFailed));
-        let (unreported, reported): (Vec<_>, Vec<_>) = failing.partition(|key| self.waiting.contains_key(key));
-        ledger.crashes.pending.retain(|crash| !crash.is_of_any(&reported));
+        let (mut unreported, reported): (Vec<_>, Vec<_>) = failing.partition(|key| self.waiting.contains_key(key));
+        unreported.extend(&seen.updating);
+        ledger.crashes.pending.retain(|crash| {
+            !crash.is_of_any(&reported) && !self.waiting.keys().any(|key| key.is_failed_update_of(&crash.key))
+        });
         let due = self.crashes.take_due(&mut ledger.crashes.pending, &unreported, self.delay, seen.now);
         if let Some((main, related)) = due.split_first() {
             let message = Message::new(AlertStatus::Event, &seen.origin, ledger.sequence, Item::of(main));
@@ -180,8 +186,11 @@ impl Tracker {
             has_lasted && !is_held || seen.now >= waiting.since + limit
         };
         let due = self.waiting.iter().filter(|(key, waiting)| is_due(key, waiting)).map(|(key, _)| key);
-        // The message about a lost host or primary covers its consequences.
-        due.min_by_key(|key| (!key.is(ProblemCode::HostUnreachable), !key.is(ProblemCode::PrimaryLost))).cloned()
+        // The message about a lost host or primary, or a failed update, covers its consequences.
+        let rank = |key: &&Key| {
+            (!key.is(ProblemCode::HostUnreachable), !key.is(ProblemCode::PrimaryLost), key.follows_bad_release())
+        };
+        due.min_by_key(rank).cloned()
     }
 
     /// Reports `due`, with the waiting alerts that are of its kind or follow from it.
@@ -209,6 +218,9 @@ impl Tracker {
     /// Returns whether the waiting alert `key` is of the same kind as `due`, or follows from it.
     fn is_covered_by(&self, key: &Key, due: &Key, seen: &Observation<'_>) -> bool {
         if key.code == due.code && seen.alerts[key].urgency == seen.alerts[due].urgency {
+            return true;
+        }
+        if due.is_failed_update_of(key) && key.follows_bad_release() {
             return true;
         }
         if !key.follows_host_loss() {

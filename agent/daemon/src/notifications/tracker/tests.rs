@@ -38,6 +38,7 @@ impl Leader {
         };
         let instance = |replica| proto::Instance {
             name: format!("web-{replica}"),
+            vm: "web".to_owned(),
             node: "beta".to_owned(),
             state: "running".to_owned(),
             failover: "automatic".to_owned(),
@@ -77,8 +78,13 @@ impl Leader {
         for _ in 0..seconds / 2 {
             self.now += Duration::from_secs(2);
             let is_uncertain = &|key: &Key| situation.is_uncertain(key);
-            let seen =
-                Observation { now: self.now, origin: self.origin.clone(), alerts: situation.alerts(), is_uncertain };
+            let seen = Observation {
+                now: self.now,
+                origin: self.origin.clone(),
+                alerts: situation.alerts(),
+                updating: situation.updating(),
+                is_uncertain,
+            };
             self.tracker.step(&mut self.ledger, &seen);
         }
         let delivered = if self.is_target_down { 0 } else { self.ledger.queue.len() };
@@ -193,6 +199,18 @@ fn rollbacks_failed_backups_and_a_lack_of_spare_capacity_are_reported_promptly()
         assert_eq!(leader.titles(20, &[]) + &leader.titles(100, &[problem]), "", "a short gap is no resolution");
         assert!(leader.titles(34, &[]).starts_with("resolved: "));
     }
+}
+
+#[test]
+fn a_failed_update_is_one_message() {
+    let mut leader = Leader::new();
+    let state = proto::Rollout { vm: "web".to_owned(), state: "going".to_owned(), ..<_>::default() };
+    leader.status.rollouts = vec![state];
+    leader.crash(1);
+    assert_eq!(leader.titles(100, &[(Code::InstanceCrashLoop, WEB)]), "");
+
+    "returned".clone_into(&mut leader.status.rollouts[0].state);
+    assert_eq!(leader.titles(3600, &[(Code::UpdateRolledBack, Subject::Vm("web"))]), "update-rolled-back web");
 }
 
 #[test]
