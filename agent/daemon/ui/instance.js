@@ -137,7 +137,7 @@ function about(shown, details) {
     "Disk limits": limits.filter(Boolean).join(", "),
     Standby: shown.standby && standbyCopy(shown.standby),
     "Previous standby": shown.previous_standby && standbyCopy(shown.previous_standby),
-    Failover: details?.explained && linked(details.explained.failover),
+    Failover: details?.explained && failover(details.explained.failover),
     "Floating addresses": details?.explained?.floating?.join("; "),
     "Placement rules": details?.explained?.rules,
     Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration,
@@ -146,6 +146,13 @@ function about(shown, details) {
     Runner: details?.explained?.instance.runner,
   });
   return html`<${Panel} title="Details">${all}<//>`;
+}
+
+/** Shows the mode, and its explanation on request. @param {string} explained */
+function failover(explained) {
+  const end = explained.indexOf(": ");
+  if (end < 0) return linked(explained);
+  return html`<details><summary>${explained.slice(0, end)}</summary>${linked(explained.slice(end + 2))}</details>`;
 }
 
 /** Renders the rules of the VM, with the counters of all replicas. @param {Firewall} firewall */

@@ -128,7 +128,7 @@ function highlights(status) {
 }
 
 /** Says whether the loss of any one host is survived. @param {string[]} losses */
-const survival = (losses) => html`<${Panel} title="Host failure">
+const survival = (losses) => html`<${Panel} title="Fault tolerance">
   ${losses.length ? lines(losses.slice(0, FEW).map(linked)) : "The loss of any one host is survived."}
   ${losses.length > FEW && "Open a host to see the effect of its loss."}
 <//>`;

@@ -98,7 +98,7 @@ with subtest("the web UI accepts only a user's password"):
     anonymous.close()
     viewer, operator = visit("wall", "viewer"), visit("oncall", "operator")
     expect(viewer.locator("#verdict")).to_have_text("Healthy")
-    expect(region(viewer, "Host failure")).to_contain_text("The loss of any one host is survived.")
+    expect(region(viewer, "Fault tolerance")).to_contain_text("The loss of any one host is survived.")
 
 with subtest("the overview shows an unhealthy VM, and one click leads to its reason and its log, which is rendered as text"):
     [ends, *_] = [add_changed_runner(host, manifest(alpha)["vms"]["web"]["runners"][0], ENDS) for host in hosts]

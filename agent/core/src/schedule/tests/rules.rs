@@ -378,7 +378,7 @@ fn every_reason_against_a_host_is_listed_with_a_remedy() {
             "run `blixard node uncordon node1`",
             "enable KVM on node1, or set kvm = false",
             r#"give node1 the label gpu = "yes", or change requires"#,
-            "free 1050 MiB more memory on node1",
+            "reduce the VM's memory by 1050 MiB, or add memory to node1",
             "free 2 more vCPUs on node1, or overcommit its CPUs",
         ]
     );

@@ -25,11 +25,11 @@ pub fn problem(state: &State, raft_status: &RaftStatus, host: &proto::Node) -> P
     }
 
     let start = if state.must_rejoin(node) {
-        rejoin.as_str()
+        rejoin
     } else if host.availability() == Some(Availability::Rebooting) || state.is_reboot_requested(node) {
-        "wait for its reboot; if it does not return, start it"
+        format!("wait for the reboot of {name}; if it does not return, start it")
     } else {
-        "start it, and it rejoins automatically"
+        format!("start {name}, and it rejoins automatically")
     };
     let awaits_promotion =
         state.copies_on(node).any(|id| state.volumes_on(id) == Some(node) && state.has_current_copy(id));

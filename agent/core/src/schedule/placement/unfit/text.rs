@@ -113,6 +113,12 @@ impl UnfitReason {
                 format!("free {} more vCPUs on {host}, or overcommit its CPUs", needs - free)
             }
             Self::TooManyVcpus { cpus, .. } => format!("give the VM at most {cpus} vCPUs"),
+            Self::Memory { needs, total, .. } if needs > total => {
+                format!("reduce the VM's memory by {} MiB, or add memory to {host}", needs - total)
+            }
+            Self::Disk { needs, total, .. } if needs > total => {
+                format!("reduce the VM's volumes by {} MiB, or add disk space to {host}", needs - total)
+            }
             Self::Memory { needs, free, .. } => format!("free {} MiB more memory on {host}", needs - free),
             Self::Disk { needs, free, .. } => format!("free {} MiB more disk space on {host}", needs - free),
             Self::NoAddress { .. } => "extend the network's address range".to_owned(),
