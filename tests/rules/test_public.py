@@ -6,6 +6,8 @@ from hosts import ALPHA, BETA, FLOATING, PROVIDER_ADDRESS, REMOTE_CLIENT, SERVIC
 
 # As Docker or `networking.nat` may.
 MASQUERADE_ALL = "table ip other { chain out { type nat hook postrouting priority srcnat; masquerade; }; }"
+DOCKER = """table ip docker {{ chain {hook} {{ type nat hook {hook} priority -100;
+    fib daddr type local tcp dport 80 dnat to 10.80.0.2; }}; }}"""
 
 
 class Public(PublicHost):
@@ -23,6 +25,15 @@ class Public(PublicHost):
     def test_a_program_of_the_host_keeps_its_address_too(self) -> None:
         flow = tcp(self.host, (FLOATING, 80), *self.replicas, source_ip=ALPHA)
         self.assertEqual((flow.server, flow.seen_ip, flow.works()), (self.web, ALPHA, True))
+
+    def test_the_holder_appears_with_its_own_address(self) -> None:
+        flow = tcp(self.host, (FLOATING, 80), *self.replicas, source_ip=FLOATING)
+        self.assertEqual((flow.seen_ip, flow.works()), (ALPHA, True))
+
+    def test_docker_does_not_take_over_a_port_that_it_publishes_later(self) -> None:
+        for hook, client in (("prerouting", self.outside), ("output", self.host)):
+            self.nft("-f -", DOCKER.format(hook=hook))
+            self.assertEqual(tcp(client, (FLOATING, 80), self.app, *self.replicas).server, self.web, hook)
 
     def test_guests_and_the_internal_address_still_reach_all_replicas(self) -> None:
         for client, ip, source in ((self.app, FLOATING, ""), (self.web, FLOATING, ""), (self.host, SERVICE, ALPHA)):

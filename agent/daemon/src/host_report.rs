@@ -49,6 +49,7 @@ pub struct Reporter {
     api: Service,
     volumes: watch::Receiver<proto::VolumeReport>,
     suspension: watch::Receiver<Option<proto::Suspension>>,
+    routes: watch::Receiver<Vec<proto::ProviderRoute>>,
     problems: Vec<watch::Receiver<Vec<Problem>>>,
     clock: ClockCheck,
     started: Instant,
@@ -60,6 +61,7 @@ pub fn observe<U: Units>(
     units: &Arc<U>,
     config: &Config,
     api: &Service,
+    routes: watch::Receiver<Vec<proto::ProviderRoute>>,
     mut problems: Vec<watch::Receiver<Vec<Problem>>>,
     tasks: &mut JoinSet<()>,
 ) -> Reporter {
@@ -80,6 +82,7 @@ pub fn observe<U: Units>(
         api: api.clone(),
         volumes,
         suspension: api.suspension().subscribe(),
+        routes,
         problems,
         clock: ClockCheck::default(),
         started: Instant::now(),
@@ -107,6 +110,7 @@ impl Reporter {
             tokio::select! {
                 changed = self.volumes.changed() => if changed.is_err() { return },
                 Ok(()) = self.suspension.changed() => {}
+                Ok(()) = self.routes.changed() => {}
                 (Ok(()), ..) = problems => {}
                 () = tokio::time::sleep_until(refresh_at.into()) => {}
             }
@@ -118,6 +122,7 @@ impl Reporter {
         let host = config.name();
         let mut report = self.volumes.borrow_and_update().clone();
         report.suspension.clone_from(&self.suspension.borrow_and_update());
+        report.provider_routes.clone_from(&self.routes.borrow_and_update());
         report.listed_servers = config.servers().iter().map(|server| server.name.to_string()).collect();
 
         report.problems.extend(self.problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));

@@ -16,7 +16,7 @@ use blixard_model::firewall::FirewallReport;
 use blixard_model::network::{Directory, Endpoint, PathFault, Tunnel};
 use blixard_model::service::ServiceReport;
 use blixard_model::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName, VmName};
-use blixard_proto::api::Problem;
+use blixard_proto::api::{Problem, ProviderRoute};
 use blixard_sys::boot_time;
 use futures_util::future::join_all;
 use tokio::sync::watch;
@@ -28,6 +28,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Until the network service has applied a directory. Placements, stops and moves of floating addresses wait for that report.
 const FAST_STATUS_INTERVAL: Duration = Duration::from_millis(20);
+const LEAVING_STATUS_INTERVAL: Duration = Duration::from_millis(50);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the host registers.
@@ -43,6 +44,7 @@ pub struct Facts {
 pub struct Outputs {
     pub facts: watch::Receiver<Facts>,
     pub problems: watch::Receiver<Vec<Problem>>,
+    pub routes: watch::Receiver<Vec<ProviderRoute>>,
     /// As the network service and the launchers have it.
     pub directory: watch::Receiver<Directory>,
 }
@@ -71,6 +73,7 @@ struct Network {
     resolved: watch::Sender<BTreeMap<Address, Address>>,
     facts: watch::Sender<Facts>,
     problems: watch::Sender<Vec<Problem>>,
+    routes: watch::Sender<Vec<ProviderRoute>>,
 }
 
 /// Starts the task. The last directory stays until the host has `registered`, because the state may be outdated before.
@@ -85,6 +88,7 @@ pub fn spawn(
     let outputs = Outputs {
         facts: network.facts.subscribe(),
         problems: network.problems.subscribe(),
+        routes: network.routes.subscribe(),
         directory: network.directory.subscribe(),
     };
 
@@ -141,6 +145,24 @@ fn service_report(status: &NetworkStatus, directory: &Directory, now: BootTime) 
     Some(Box::new(report))
 }
 
+fn provider_routes(status: &NetworkStatus, directory: &Directory, now: BootTime) -> Vec<ProviderRoute> {
+    let routes = status.provider_addresses.iter().map(|ip| {
+        let mut route = ProviderRoute { address: ip.to_string(), ..ProviderRoute::default() };
+        if let Some(holder) = directory.services.holdings.get(ip) {
+            route.attempt = holder.attempt.0;
+            if let Some(called) = status.provider_routes.get(ip).filter(|called| called.attempt == holder.attempt) {
+                route.is_routed = called.is_routed;
+                route.error = called.error.clone().unwrap_or_default();
+            }
+            if status.is_expired(now) {
+                exchange::NOT_RUNNING.clone_into(&mut route.error);
+            }
+        }
+        route
+    });
+    routes.collect()
+}
+
 /// The time of the last status that has missed a directory.
 #[derive(Default)]
 struct Lateness(Option<BootTime>);
@@ -171,6 +193,7 @@ impl Network {
             firewalls: firewall_report(&status, None),
             ..Facts::default()
         };
+        let routes = watch::Sender::new(provider_routes(&status, &directory, boot_time::now()));
 
         Self {
             run_dir,
@@ -181,6 +204,7 @@ impl Network {
             resolved: watch::Sender::default(),
             facts: watch::Sender::new(facts),
             problems: watch::Sender::default(),
+            routes,
         }
     }
 
@@ -314,13 +338,26 @@ impl Network {
                 facts.networks =
                     directory.borrow().networks.keys().filter(|name| status.has_network(name)).cloned().collect();
             });
+            replace(&self.routes, provider_routes(&status, &directory.borrow(), boot_time::now()));
             let mut found = problems::of(host, &status, &directory.borrow_and_update());
             found.extend(problems::of_firewalls(host, &status, firewall_error));
             replace(&self.problems, found);
             let is_complete = status.updated_at >= *self.written_at.borrow() || status.is_expired(boot_time::now());
-            _ = timeout(if is_complete { STATUS_INTERVAL } else { FAST_STATUS_INTERVAL }, directory.changed()).await;
+            let interval = match (is_complete, awaits_connections(&status, &directory.borrow())) {
+                (false, _) => FAST_STATUS_INTERVAL,
+                (true, true) => LEAVING_STATUS_INTERVAL,
+                (true, false) => STATUS_INTERVAL,
+            };
+            _ = timeout(interval, directory.changed()).await;
         }
     }
+}
+
+/// Returns whether a stop or a release waits for this host's open connections, whose end no directory announces.
+fn awaits_connections(status: &NetworkStatus, directory: &Directory) -> bool {
+    let Some(report) = &status.services else { return false };
+    report.departed.iter().any(|departure| !report.departed.contains(&departure.finished()))
+        || directory.services.holdings.iter().any(|(ip, holder)| holder.is_releasing && report.held.contains(ip))
 }
 
 /// Returns the lowest of a name's addresses, which prefers IPv4 and does not depend on the order of the response.

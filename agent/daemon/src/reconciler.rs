@@ -32,6 +32,7 @@ pub mod manifest_offer;
 pub mod pulse;
 pub mod reboot;
 pub mod relay;
+pub mod route_check;
 pub mod saved_files;
 pub mod shutdown;
 pub mod start_order;
@@ -51,6 +52,7 @@ use liveness::LivenessRestarts;
 use pulse::Pulse;
 use reboot::{Reboot, RebootOrder};
 use relay::RelayLink;
+use route_check::RouteCheck;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
 use stop_delays::StopDelays;
@@ -101,6 +103,7 @@ pub struct Parts {
     pub liveness: LivenessRestarts,
     pub relay: RelayLink,
     pub reboot: Reboot,
+    pub route_check: RouteCheck,
     pub directory: watch::Receiver<Directory>,
     pub pulse: Pulse,
 }
@@ -110,7 +113,8 @@ pub struct Parts {
 /// Changes nothing until this node has applied everything acknowledged before the agent started, because an older state
 /// may lack VMs that legitimately run here.
 pub async fn run<U: Units>(handle: Handle, units: Arc<U>, parts: Parts) {
-    let Parts { held, order, has_departed, forced_stops, liveness, relay, reboot, directory, pulse } = parts;
+    let Parts { held, order, has_departed, forced_stops, liveness, relay, reboot, route_check, directory, pulse } =
+        parts;
     loop {
         match handle.barrier().await {
             Ok(()) => break,
@@ -139,6 +143,7 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, parts: Parts) {
         health_changes: checks.changes(),
         checks,
         reboot,
+        route_check,
         liveness,
         starts: StartTimers::default(),
         stops: StopDelays::default(),
@@ -257,6 +262,7 @@ struct Reconciler<U> {
     /// Notifies of changes to health check results.
     health_changes: watch::Receiver<u64>,
     reboot: Reboot,
+    route_check: RouteCheck,
     liveness: LivenessRestarts,
     starts: StartTimers,
     stops: StopDelays,
@@ -387,9 +393,14 @@ impl<U: Units> Reconciler<U> {
     }
 
     fn request_reboot(&self) {
-        tracing::warn!("rebooting this drained host for the rolling reboot");
         let units = Arc::clone(&self.units);
+        let handle = self.handle.clone();
+        let route_check = self.route_check.clone();
         tokio::spawn(async move {
+            if !route_check.allows_reboot(&handle).await {
+                return;
+            }
+            tracing::warn!("rebooting this drained host for the rolling reboot");
             if let Err(error) = units.reboot().await {
                 tracing::error!(error = blixard_sys::error_chain(&error), "cannot reboot this host");
             }

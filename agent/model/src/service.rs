@@ -4,9 +4,10 @@
 //!
 //! 1. A host sends a new connection only to a replica that is ready in its directory, and refuses it if none is.
 //!    While no replica is known to be ready and reachable, those count that last were, or else those that are paused.
+//!    The one exception is a leaving replica whose floating address waits for long requests before it moves.
 //! 2. A change of the ready replicas moves no open TCP connection.
 //! 3. A voluntary stop waits until all hosts that are reachable or have a lease have applied it, for a bounded time,
-//!    and then for open requests.
+//!    and then until their connections to the replica have ended or had `leaveSeconds`.
 //! 4. No two hosts have the same floating address; see [`floating`].
 //! 5. A published port never takes the place of one that a host listens on.
 //! 6. If a service keeps the client's address, no host replaces that of a client outside the private networks. Such a
@@ -17,11 +18,16 @@ pub mod floating;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::Service;
 use crate::types::{Attempt, Generation, InstanceId, NodeEpoch, VmName};
+
+/// How long a stop waits for hosts to report that the replica has left. Such a host loses requests from then on, so this
+/// must outlast an overload, an election or a restart of its network service.
+pub const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The part of a host's [`Directory`](crate::network::Directory) that is about services.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -73,19 +79,31 @@ pub struct Departure {
 pub struct StopDelay {
     /// Whether all hosts that are reachable or have a lease have reported the departure.
     pub is_confirmed: bool,
+    /// It is 0 once all those hosts have reported the departure as [finished](Departure::finished).
     pub leave_seconds: u16,
 }
 
 /// What a host registers while its network service is applying services.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ServiceReport {
-    /// The replicas to which the host no longer sends new connections.
+    /// The replicas to which the host no longer sends new connections, and the [marks](Departure::finished) of those whose
+    /// open ones are over.
     pub departed: BTreeSet<Departure>,
     /// The floating addresses that the host could serve.
     pub attached: BTreeSet<Ipv4Addr>,
     /// Those that its kernel has.
     pub held: BTreeSet<Ipv4Addr>,
     pub released: BTreeSet<Attempt>,
+}
+
+impl Departure {
+    /// Returns the mark with which a host reports that its connections to the replica have ended or had their time.
+    ///
+    /// No placement has generation 0. So the report keeps its released encoding, and released servers ignore the mark.
+    #[must_use]
+    pub fn finished(&self) -> Self {
+        Self { generation: Generation(0), ..self.clone() }
+    }
 }
 
 impl ServiceDirectory {

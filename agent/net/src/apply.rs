@@ -14,6 +14,7 @@ pub mod mdns;
 mod mtu;
 pub mod networks;
 pub mod nft;
+pub mod open_connections;
 pub mod probes;
 pub mod provider_routes;
 pub mod resolver;

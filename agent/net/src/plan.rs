@@ -17,6 +17,7 @@ use blixard_model::types::NetworkName;
 use private::dns::DnsPlan;
 use private::links::LinkChanges;
 use ruleset::{Ruleset, Table};
+use services::leaving::Progress;
 use services::{ServicePlan, Silent};
 
 use super::facts::Facts;
@@ -33,12 +34,12 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn new(mut directory: Directory, facts: &Facts, silent: &Silent) -> Self {
+    pub fn new(mut directory: Directory, facts: &Facts, silent: &Silent, progress: &Progress) -> Self {
         let refused = private::refusals(&directory, facts);
         directory.networks.retain(|name, _| !refused.contains_key(name));
-        let services = ServicePlan::new(&directory, facts, silent);
+        let services = ServicePlan::new(&directory, facts, silent, progress);
         let rulesets = [
-            (Table::TranslatedFirewalls, firewall::translated::ruleset(&directory.firewalls)),
+            (Table::TranslatedFirewalls, firewall::translated::ruleset(&directory.firewalls, &services.sources)),
             (Table::Gateways, private::rules::ruleset(&directory, &services.sources)),
             (Table::DirectServices, services::direct::ruleset(&directory, &facts.links)),
             (Table::TranslatedServices, services::nat::ruleset(&directory, &services)),

@@ -147,13 +147,14 @@ impl Service<'_> {
         let mut facts = Facts::read(&directory, self.options).map_err(NetworkServiceError::Facts)?;
         let readings = self.jobs.counters.output();
         let silent = Silent { to_clients: readings.unresponsive.clone(), to_probes: self.jobs.probes.output() };
+        let progress = self.jobs.open_connections.output();
 
-        let mut plan = Plan::new(directory, &facts, &silent);
+        let mut plan = Plan::new(directory, &facts, &silent, &progress);
         let networks = self.networks.apply(&plan, &mut self.tables, &mut self.steps);
         if !plan.links.is_empty() {
             // Rules and DNS refer to links by index, which a new link has only now. So the plan is computed again.
             facts.links = Links::read().map_err(NetworkServiceError::Facts)?;
-            plan = Plan::new(plan.directory, &facts, &silent);
+            plan = Plan::new(plan.directory, &facts, &silent, &progress);
         }
 
         let endpoint = self.networks.endpoint(self.status.endpoint);
@@ -204,6 +205,7 @@ impl Service<'_> {
         }
         status.address_conflicts = self.jobs.address_conflicts.output();
         status.missing_credentials.clone_from(&services.missing_credentials);
+        status.provider_addresses.clone_from(&services.provider_addresses);
         status.provider_routes = self.jobs.provider_routes.output();
         status.connections = readings.connections;
         status.connections.retain(|vm, _| services.by_vm.contains_key(vm));
@@ -220,6 +222,7 @@ impl Service<'_> {
         let results = self.services.apply(plan, &status.networks, &mut self.tables, &mut self.steps);
         if results.is_translating {
             self.jobs.remove_stale_flows(plan, results.report.as_ref(), &self.tables);
+            self.jobs.open_connections.submit(plan.services.leaving.clone());
         }
         self.jobs.announce_addresses(plan, results.report.as_ref());
         status.services = results.report;

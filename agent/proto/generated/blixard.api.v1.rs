@@ -129,7 +129,7 @@ pub struct Reboots {
     /// The nodes that have yet to reboot.
     #[prost(string, repeated, tag = "2")]
     pub left: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Why the next node is waiting, or why the rolling reboot has halted. Empty while a node is in progress.
+    /// Why a node is waiting, or why the rolling reboot has halted. A node in progress waits only for a provider's route.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     #[prost(bool, tag = "4")]
@@ -279,6 +279,21 @@ pub struct Node {
     #[prost(string, repeated, tag = "15")]
     #[serde(skip)]
     pub broken_tunnels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// If the node is being drained: the floating addresses that a provider may still route to it. `held` counts them too.
+    #[prost(message, repeated, tag = "16")]
+    #[serde(skip)]
+    pub awaited_routes: ::prost::alloc::vec::Vec<AwaitedRoute>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitedRoute {
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// What the drain is waiting for, or the provider's error.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// Whether the new holder is unreachable, or its last call to the provider has failed. It retries by itself.
+    #[prost(bool, tag = "3")]
+    pub has_failed: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1303,6 +1318,22 @@ pub struct VolumeReport {
     /// The names in the host's `cluster.servers`.
     #[prost(string, repeated, tag = "10")]
     pub listed_servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// One for each floating address that the host can get from its provider. Version 0.4.0 and earlier send none.
+    #[prost(message, repeated, tag = "11")]
+    pub provider_routes: ::prost::alloc::vec::Vec<ProviderRoute>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProviderRoute {
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// The assignment of the address for which the host has called the provider, or 0.
+    #[prost(uint64, tag = "2")]
+    pub attempt: u64,
+    #[prost(bool, tag = "3")]
+    pub is_routed: bool,
+    /// Why the last call has failed, if it has.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
 }
 /// What a host observes of a guest, if there is anything to report.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

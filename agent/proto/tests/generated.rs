@@ -49,7 +49,7 @@ const SHOWN: [&str; 40] = [
 ];
 
 /// Fields that the web UI does not show. They would make up a quarter of its initial status.
-const UNSHOWN: [&str; 11] = [
+const UNSHOWN: [&str; 12] = [
     "Instance.about_to_be_placed",
     "Instance.exited_before_loss",
     "Instance.failover",
@@ -59,6 +59,7 @@ const UNSHOWN: [&str; 11] = [
     "Instance.owner",
     "Instance.priority",
     "Instance.replica",
+    "Node.awaited_routes",
     "Node.broken_tunnels",
     "Worker.hypervisors",
 ];

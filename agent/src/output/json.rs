@@ -64,7 +64,7 @@ struct Reboots {
     now: Option<String>,
     left: Vec<String>,
     halted: bool,
-    /// Why the next node is waiting, or why the reboots have halted; null while a node is in progress.
+    /// Why a node is waiting, or why the reboots have halted.
     reason: Option<String>,
 }
 

@@ -14,6 +14,9 @@ use blixard_model::unit::VmUnit;
 
 use super::{Instance, Placement, State};
 
+/// The longest wait for open connections in a shutdown of the cluster, whose timeout the guests need to stop.
+const SHUTDOWN_LEAVE_SECONDS: u16 = 2;
+
 /// How likely a replica is to answer a connection, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Prospect {
@@ -199,6 +202,16 @@ impl State {
         departure.map(|departure| self.unconfirmed(&departure).collect()).unwrap_or_default()
     }
 
+    /// Returns whether a replica has left its service, and some host may still have connections to it that have time.
+    pub fn has_open_connections(&self, placement: &Placement) -> bool {
+        let departure = departure(placement).filter(|left| self.services().contains_key(&left.instance.vm));
+        departure.is_some_and(|departure| !self.is_departure_finished(&departure))
+    }
+
+    fn is_departure_finished(&self, departure: &Departure) -> bool {
+        self.unconfirmed(departure).next().is_none() && self.unconfirmed(&departure.finished()).next().is_none()
+    }
+
     /// Returns the hosts that have yet to report a departure. An unreachable one may only be slow, until its lease ends.
     fn unconfirmed(&self, departure: &Departure) -> impl Iterator<Item = NodeId> {
         let forwarding = self.nodes.iter().filter(|(id, node)| self.is_alive(**id) || node.lease.arming().is_some());
@@ -213,7 +226,14 @@ impl State {
         }
         let delays = self.departures().filter(|(host, _)| *host == node).map(|(_, departure)| {
             let is_confirmed = self.unconfirmed(&departure).next().is_none();
-            let leave_seconds = self.services()[&departure.instance.vm].leave_seconds;
+            let declared = self.services()[&departure.instance.vm].leave_seconds;
+            let leave_seconds = if self.is_departure_finished(&departure) {
+                0
+            } else if self.shutdown().is_some() {
+                declared.min(SHUTDOWN_LEAVE_SECONDS)
+            } else {
+                declared
+            };
             (departure.instance, StopDelay { is_confirmed, leave_seconds })
         });
         delays.collect()

@@ -22,7 +22,7 @@ use blixard_model::migration::HostCpu;
 use blixard_model::network::Directory;
 use blixard_model::types::{Hash, Level, Need, SecretIds};
 use blixard_model::{migration, replication};
-use blixard_proto::api::Problem;
+use blixard_proto::api::{Problem, ProviderRoute};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -39,6 +39,7 @@ use crate::reconciler::liveness::LivenessRestarts;
 use crate::reconciler::pulse::Pulse;
 use crate::reconciler::reboot::Reboot;
 use crate::reconciler::relay::RelayLink;
+use crate::reconciler::route_check::RouteCheck;
 use crate::reconciler::start_order::StartOrder;
 use crate::volume_jobs::JobDir;
 use crate::{host_report, network, reconciler, usage};
@@ -78,7 +79,7 @@ pub fn start_reconciler<U: Units, F>(
     ];
 
     let pulse = Pulse::default();
-    let report = host_report::observe(handle, &units, config, api, problems, tasks);
+    let report = host_report::observe(handle, &units, config, api, monitors.routes.clone(), problems, tasks);
     tasks.spawn_on(report.send(pulse.clone()), host.lease_thread.runtime());
     tasks.spawn(usage::record(handle.clone(), config.clone()));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
@@ -92,6 +93,7 @@ pub fn start_reconciler<U: Units, F>(
         liveness,
         relay: RelayLink::new(handle.clone(), run_dir.clone(), VolumeDir::new(&config.node.data_dir), boot),
         reboot: Reboot::new(JobDir::new(&run_dir)),
+        route_check: RouteCheck::new(api, monitors.routes),
         directory: monitors.directory,
         pulse,
     };
@@ -169,6 +171,7 @@ struct Monitors {
     sources: Sources,
     directory: watch::Receiver<Directory>,
     runner_problems: watch::Receiver<Vec<Problem>>,
+    routes: watch::Receiver<Vec<ProviderRoute>>,
     network_problems: watch::Receiver<Vec<Problem>>,
     uplink_problems: watch::Receiver<Vec<Problem>>,
 }
@@ -200,7 +203,7 @@ impl Monitors {
         tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(units), api.clone(), outputs));
 
         let run_dir = RunDir::new(&config.node.run_dir);
-        let network::Outputs { facts: network, problems: network_problems, directory } =
+        let network::Outputs { facts: network, problems: network_problems, routes, directory } =
             network::spawn(handle.clone(), config.name().clone(), run_dir, lease.registered.subscribe(), tasks);
 
         let (unplugged_sender, unplugged) = watch::channel(uplinks::Unplugged::new());
@@ -208,7 +211,7 @@ impl Monitors {
         tasks.spawn(uplinks::monitor(handle.clone(), config.clone(), unplugged_sender, problem_sender));
 
         let sources = Sources { unplugged, network, held: lease.held.clone(), ports, readable, runners, withheld_mib };
-        Self { sources, directory, runner_problems, network_problems, uplink_problems }
+        Self { sources, directory, runner_problems, routes, network_problems, uplink_problems }
     }
 }
 

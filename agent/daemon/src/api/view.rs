@@ -26,6 +26,7 @@ mod networks;
 mod nodes;
 pub mod plans;
 mod problems;
+pub mod provider_routes;
 mod redundancy;
 mod rollouts;
 pub mod rules;

@@ -12,7 +12,7 @@ use crate::volume_jobs::JobDir;
 /// How long a reboot waits for backups. Those of instances that have left need seconds to pass to their new hosts.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The least time between two requests, in case systemd refuses one.
+/// The time between two requests. systemd may refuse one, or a provider's route may still be awaited.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the cluster wants of this host.
@@ -62,9 +62,9 @@ impl Reboot {
         is_due
     }
 
-    /// Returns when to decide again, if an order has not led to a request yet.
+    /// Returns when to decide again, while there is an order.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        (self.order == RebootOrder::AfterRecovery || self.ordered_at > self.requested_at).then(|| now + POLL_INTERVAL)
+        (self.order != RebootOrder::None).then(|| now + POLL_INTERVAL)
     }
 }
 
@@ -95,7 +95,8 @@ mod tests {
         set_backup(JobState::Cancelled);
         let orders = [RebootOrder::None, RebootOrder::Now, RebootOrder::Now];
         assert_eq!(orders.map(|order| handed_over.is_due(order, now)), [false, true, false]);
-        assert_eq!(handed_over.next_deadline(now), None);
+        assert!(handed_over.next_deadline(now).is_some() && handed_over.is_due(RebootOrder::Now, now + RETRY_INTERVAL));
+        assert!(!handed_over.is_due(RebootOrder::None, now) && handed_over.next_deadline(now).is_none());
         assert!(!handed_over.is_due(RebootOrder::AfterRecovery, now) && handed_over.next_deadline(now).is_some());
     }
 }

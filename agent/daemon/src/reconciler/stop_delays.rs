@@ -1,4 +1,5 @@
-//! Delays the stop or the update of a replica until it has left its service and its open requests have had their time.
+//! Delays the stop or the update of a replica until it has left its service and its open connections have ended or had
+//! their time.
 //!
 //! A restart of the agent begins the delay again.
 
@@ -6,13 +7,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use blixard_core::reconcile::{Reason, UnitAction};
-use blixard_model::service::StopDelay;
+use blixard_model::service::{CONFIRMATION_TIMEOUT, StopDelay};
 use blixard_model::types::InstanceId;
 use blixard_model::unit::{Observed, UnitChange, UnitPhase};
-
-/// How long a stop waits for hosts to report that the replica has left. Such a host loses requests from then on, so this
-/// must outlast an overload, an election or a restart of its network service.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct StopDelays(BTreeMap<InstanceId, Wait>);

@@ -51,6 +51,9 @@ pub struct NetworkStatus {
     /// The floating addresses of this host that another machine has too, each with that machine's MAC address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub address_conflicts: BTreeMap<Ipv4Addr, String>,
+    /// The floating addresses that this host can get from its provider, and serves whenever that delivers them here.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub provider_addresses: BTreeSet<Ipv4Addr>,
     /// The floating addresses of this host that its provider must route to it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub provider_routes: BTreeMap<Ipv4Addr, ProviderRoute>,

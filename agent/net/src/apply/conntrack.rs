@@ -90,7 +90,7 @@ fn remove_stale(rules: &Rules, earlier: &Translations) -> io::Result<()> {
 }
 
 /// Parses a line of `conntrack -L`, which has the fields of a request and then those of its response.
-fn parse(protocol: Protocol, line: &str) -> Option<Flows> {
+pub(super) fn parse(protocol: Protocol, line: &str) -> Option<Flows> {
     let field = |key: &str, index| line.split(' ').filter_map(|field| field.strip_prefix(key)).nth(index);
     let address = |ip: &str, port: &str| Some(SocketAddrV4::new(ip.parse().ok()?, port.parse().ok()?));
     Some(Flows {

@@ -21,8 +21,9 @@ use blixard_host::net::link;
 use blixard_host::net::link::FLOATING_LABEL as LABEL;
 use blixard_host::run_dir::RunDir;
 use blixard_model::fence::{FenceReply, FenceRequest, Stage};
+use blixard_model::service::ServiceReport;
 use blixard_model::service::floating::{Holder, Lifetime, RENEWAL_TIMEOUT_SECONDS};
-use blixard_model::service::{ServiceDirectory, ServiceReport};
+use blixard_model::types::NodeEpoch;
 use blixard_sys::boot_time;
 
 use super::{garp, run};
@@ -49,6 +50,8 @@ struct Addresses {
     added_at: BTreeMap<Ipv4Addr, Instant>,
     /// `None` if the stage, the holdings or the links have changed since.
     renewed_at: Option<Instant>,
+    /// Whether no address is left with the global scope that released versions gave it.
+    has_host_scope: bool,
 }
 
 impl Floating {
@@ -60,17 +63,18 @@ impl Floating {
     /// Applies the holdings. The report has what the kernel shows afterwards, even if a step has failed.
     pub fn sync(
         &mut self,
-        services: &ServiceDirectory,
+        holdings: &BTreeMap<Ipv4Addr, Holder>,
+        epoch: NodeEpoch,
         links: &BTreeMap<Ipv4Addr, String>,
     ) -> (ServiceReport, io::Result<()>) {
-        if self.renewals.is_none() && !services.holdings.is_empty() {
+        if self.renewals.is_none() && !holdings.is_empty() {
             let shared = Arc::clone(&self.addresses);
             self.renewals = Some(thread::spawn(move || keep_renewing(&shared)));
         }
 
         let mut addresses = self.addresses.lock().expect("renewals do not panic");
-        if addresses.holdings != services.holdings || addresses.links != *links {
-            addresses.holdings.clone_from(&services.holdings);
+        if addresses.holdings != *holdings || addresses.links != *links {
+            addresses.holdings.clone_from(holdings);
             addresses.links.clone_from(links);
             addresses.renewed_at = None;
         }
@@ -81,8 +85,8 @@ impl Floating {
             Err(error) => return (ServiceReport::default(), Err(error)),
         };
 
-        let absent = services.holdings.iter().filter(|(ip, _)| !held.contains(ip)).map(|(_, holder)| holder);
-        let released = absent.filter(|holder| holder.may_report_release(addresses.stage.as_ref(), services.epoch));
+        let absent = holdings.iter().filter(|(ip, _)| !held.contains(ip)).map(|(_, holder)| holder);
+        let released = absent.filter(|holder| holder.may_report_release(addresses.stage.as_ref(), epoch));
         let released = released.map(|holder| holder.attempt).collect();
         (ServiceReport { released, held, ..ServiceReport::default() }, result)
     }
@@ -103,6 +107,12 @@ impl Addresses {
     fn sync(&mut self) -> io::Result<()> {
         if self.holdings.values().any(|holder| holder.lease.is_some()) {
             self.query_fence();
+        }
+
+        if !self.has_host_scope && !self.holdings.is_empty() {
+            // A scope cannot be replaced, so the address is added again below. Its connections continue.
+            run(&format!("ip -4 address flush scope global label {LABEL}"), "")?;
+            self.has_host_scope = true;
         }
 
         let present = present()?;
@@ -169,10 +179,9 @@ impl Addresses {
                 Some(Lifetime::Seconds(seconds)) => seconds.to_string(),
                 None => continue,
             };
-            _ = writeln!(
-                batch,
-                "address replace {ip}/32 dev {link} label {LABEL} valid_lft {lifetime} preferred_lft {lifetime}"
-            );
+            // With a global scope, the kernel could choose the address as the source of the host and all its guests.
+            let address = format!("{ip}/32 dev {link} scope host label {LABEL}");
+            _ = writeln!(batch, "address replace {address} valid_lft {lifetime} preferred_lft {lifetime}");
         }
         let written = child.stdin.take().expect("stdin is piped").write_all(batch.as_bytes());
 

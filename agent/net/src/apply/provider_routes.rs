@@ -8,7 +8,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::process::Command;
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use blixard_host::net::exchange::{POLL_INTERVAL, ProviderRoute, route_unit};
 use blixard_model::types::Attempt;
@@ -49,7 +49,9 @@ impl Provider for RouteUnits {
     fn start(&mut self, address: Ipv4Addr) -> Self::Call {
         let unit = route_unit(address);
         thread::spawn(move || {
-            run_tool_within(Command::new("systemctl").args(["start", &unit]), "", SYSTEMCTL_TIMEOUT).map(drop)
+            let began = SystemTime::now();
+            let started = run_tool_within(Command::new("systemctl").args(["start", &unit]), "", SYSTEMCTL_TIMEOUT);
+            started.map(drop).map_err(|error| logged_failure(&unit, began).map_or(error, io::Error::other))
         })
     }
 
@@ -59,6 +61,21 @@ impl Provider for RouteUnits {
 
     fn cancel(&mut self, address: Ipv4Addr) -> io::Result<()> {
         run(&format!("systemctl stop --no-block {}", route_unit(address)), "").map(drop)
+    }
+}
+
+/// Returns how a unit has failed, which only the journal knows once systemd has unloaded it.
+///
+/// The program's own output is left out, because it may contain a credential.
+fn logged_failure(unit: &str, since: SystemTime) -> Option<String> {
+    let since = since.duration_since(UNIX_EPOCH).ok()?.as_secs();
+    run("journalctl --sync", "").ok()?;
+    let query = format!("journalctl --since=@{since} --output=cat --output-fields=UNIT_RESULT,EXIT_STATUS UNIT={unit}");
+
+    match run(&query, "").ok()?.lines().collect::<Vec<_>>()[..] {
+        [.., "timeout"] => Some("the program has timed out".to_owned()),
+        [.., status, "exit-code"] => Some(format!("the program has exited with status {status}")),
+        _ => None,
     }
 }
 

@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 use blixard_host::net::exchange::ServiceFault;
 use blixard_host::run_dir::RunDir;
 use blixard_model::firewall::Policy;
-use blixard_model::service::{ServiceDirectory, ServiceReport};
+use blixard_model::service::floating::Holder;
+use blixard_model::service::{Departure, ServiceDirectory, ServiceReport};
 use blixard_model::types::VmName;
 
 use super::floating::Floating;
@@ -17,6 +18,7 @@ use super::steps::{StepResult, Steps};
 use crate::plan::Plan;
 use crate::plan::firewall::translated;
 use crate::plan::ruleset::Table;
+use crate::plan::services::leaving::{Leaving, Phase};
 
 pub struct Services {
     floating: Floating,
@@ -48,7 +50,7 @@ impl Services {
     ) -> ServiceResults {
         // No connection may bypass a firewall, so its checks come before the first translation to its VM, and go after
         // the last.
-        let checks = translated::transitional(&self.policies, &plan.directory.firewalls);
+        let checks = translated::transitional(&self.policies, &plan.directory.firewalls, &plan.services.sources);
         let checked = steps.record("check translated connections", tables.sync(Table::TranslatedFirewalls, &checks));
         if checked.is_err() {
             plan.refuse_unchecked();
@@ -72,12 +74,21 @@ impl Services {
         // The addresses come after the rules, or a new holder would refuse connections. They are synced even if the
         // rules have failed, because a release must work without them.
         let directory = &plan.directory.services;
-        let (mut report, held) = self.floating.sync(directory, &plan.services.floating_links);
+        let mut holdings = directory.holdings.clone();
+        if translated.is_ok() {
+            postpone_releases(&mut holdings, &plan.services.leaving);
+        }
+        let (mut report, held) = self.floating.sync(&holdings, directory.epoch, &plan.services.floating_links);
         let held = steps.record("set up the floating addresses", held);
 
         let outcome = Outcome { checked, routed, direct, translated, held };
         if outcome.direct.is_ok() && outcome.translated.is_ok() {
             report.departed.clone_from(&directory.departures);
+            let open = plan.services.leaving.replicas.iter().filter(|(_, replica)| !replica.is_finished);
+            let open: BTreeSet<_> = open.map(|(departure, _)| departure).collect();
+            report
+                .departed
+                .extend(directory.departures.iter().filter(|one| !open.contains(one)).map(Departure::finished));
         }
         report.attached = outcome.attached_addresses(plan, networks);
 
@@ -87,6 +98,15 @@ impl Services {
             faults: outcome.faults(plan),
             firewall_error,
             is_translating: outcome.translated.is_ok(),
+        }
+    }
+}
+
+/// Keeps the addresses whose open connections still have time.
+fn postpone_releases(holdings: &mut BTreeMap<Ipv4Addr, Holder>, leaving: &Leaving) {
+    for (address, holder) in holdings {
+        if leaving.handovers.get(address).is_some_and(|handover| handover.phase != Phase::Finished) {
+            holder.is_releasing = false;
         }
     }
 }

@@ -105,6 +105,10 @@ impl Links {
         self.own_addresses().any(|own| own.ip == ip)
     }
 
+    pub fn has_floating(&self, ip: Ipv4Addr) -> bool {
+        self.addresses_of(FLOATING_LABEL).any(|address| address.ip == ip)
+    }
+
     /// Returns the links of the default routes, the preferred one first.
     pub fn uplinks(&self) -> impl Iterator<Item = &str> {
         self.routes.iter().filter(|route| route.mask.is_unspecified()).map(|route| route.link.as_str())

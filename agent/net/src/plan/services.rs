@@ -6,7 +6,8 @@
 //!   all else ───────────────────────────── nat: from this host's address to the replica's own ─────────▶ replica
 //! ```
 
-pub(super) mod direct;
+pub(crate) mod direct;
+pub mod leaving;
 pub(super) mod nat;
 pub(super) mod responses;
 pub mod return_routes;
@@ -23,6 +24,7 @@ use blixard_model::manifest::{Direction, Protocol, PublishedPort};
 use blixard_model::network::Directory;
 use blixard_model::service::Backends;
 use blixard_model::types::{Interval, VmName};
+use leaving::{Leaving, Progress};
 use return_routes::ReturnRoutes;
 use sources::Sources;
 
@@ -58,6 +60,7 @@ pub struct ServicePlan {
     pub missing_credentials: BTreeMap<Ipv4Addr, PathBuf>,
     pub return_routes: ReturnRoutes,
     pub sources: Sources,
+    pub leaving: Leaving,
 }
 
 pub struct LocalService {
@@ -98,8 +101,8 @@ struct PortProblems {
 }
 
 impl ServicePlan {
-    pub(super) fn new(directory: &Directory, facts: &Facts, silent: &Silent) -> Self {
-        let mut plan = Self::default();
+    pub(super) fn new(directory: &Directory, facts: &Facts, silent: &Silent, progress: &Progress) -> Self {
+        let mut plan = Self { leaving: Leaving::new(directory, facts, progress), ..Self::default() };
         for (vm, service) in &directory.services.by_vm {
             let network = service.settings.network.as_deref();
             if !service.is_private || network.is_some_and(|name| directory.networks.contains_key(name)) {
@@ -210,6 +213,11 @@ impl ServicePlan {
                 self.watched.extend(all);
             }
 
+            if let Some(local) = frontend.local_targets.as_mut().filter(|local| local.is_empty())
+                && let Some(serving) = port.address.and_then(|ip| self.leaving.serving(ip))
+            {
+                local.extend(serving);
+            }
             self.frontends.push(frontend);
         }
         problems

@@ -17,6 +17,7 @@ use crate::apply::counters::Counters;
 use crate::apply::dns::Dnsmasq;
 use crate::apply::mdns::{self, MdnsResponder};
 use crate::apply::nft::Tables;
+use crate::apply::open_connections::OpenConnections;
 use crate::apply::probes::Probes;
 use crate::apply::provider_routes::{ProviderRoutes, RouteUnits};
 use crate::apply::resolver::Resolver;
@@ -30,6 +31,7 @@ pub struct Jobs {
     pub dnsmasq: Background<Dnsmasq>,
     pub conntrack: Background<Conntrack>,
     pub counters: Background<Counters>,
+    pub open_connections: Background<OpenConnections>,
     pub probes: Background<Probes>,
     pub provider_routes: Background<ProviderRoutes<RouteUnits>>,
     resolver: Background<Resolver>,
@@ -43,6 +45,7 @@ impl Jobs {
             dnsmasq: Background::spawn(Dnsmasq::new(run_dir), eventfd)?,
             conntrack: Background::spawn(Conntrack::default(), eventfd)?,
             counters: Background::spawn(Counters::default(), eventfd)?,
+            open_connections: Background::spawn(OpenConnections::default(), eventfd)?,
             probes: Background::spawn(Probes::resume(previous.failed_probes.clone()), eventfd)?,
             provider_routes: Background::spawn(ProviderRoutes::resume(RouteUnits, &previous.provider_routes), eventfd)?,
             resolver: Background::spawn(Resolver::default(), eventfd)?,
@@ -84,13 +87,24 @@ impl Jobs {
 
     /// Returns the name of a job that hangs.
     pub fn hung(&self) -> Option<&'static str> {
-        let Self { address_conflicts, dnsmasq, conntrack, counters, probes, provider_routes, resolver, mdns } = self;
+        let Self {
+            address_conflicts,
+            dnsmasq,
+            conntrack,
+            counters,
+            open_connections,
+            probes,
+            provider_routes,
+            resolver,
+            mdns,
+        } = self;
         let mdns = mdns.as_ref().and_then(Background::hung);
         [
             address_conflicts.hung(),
             dnsmasq.hung(),
             conntrack.hung(),
             counters.hung(),
+            open_connections.hung(),
             probes.hung(),
             provider_routes.hung(),
             resolver.hung(),

@@ -13,6 +13,7 @@ use blixard_net::facts::links::{Address, Link};
 use blixard_net::facts::routes::Route;
 use blixard_net::facts::routing_rules::{RoutingRule, Selector};
 use blixard_net::plan::services::Silent;
+use blixard_net::plan::services::leaving::Progress;
 use blixard_net::plan::{Plan, TapPlan};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -25,6 +26,7 @@ pub struct Host {
     pub facts: Facts,
     pub ports: Vec<Port>,
     pub silent: Silent,
+    pub progress: Progress,
 }
 
 pub fn parse<T: DeserializeOwned>(value: Value) -> T {
@@ -49,7 +51,7 @@ impl Host {
     }
 
     pub fn plan(&self) -> Plan {
-        Plan::new(self.directory.clone(), &self.facts, &self.silent)
+        Plan::new(self.directory.clone(), &self.facts, &self.silent, &self.progress)
     }
 
     pub fn tap_plan(&self) -> TapPlan {
@@ -164,8 +166,8 @@ pub fn public() -> Host {
         "app-0": {"ip": "10.80.0.2", "host": 0}, "web-0": {"ip": "10.80.0.3", "host": 0}, "web-1": {"ip": "10.80.0.4", "host": 1},
     }));
     let services = &mut host.directory.services;
-    services.holdings =
-        parse(json!({PROVIDER_ADDRESS: {"node": 1, "attempt": 7, "lease": null, "is_releasing": false}}));
+    let holder = |attempt| json!({"node": 1, "attempt": attempt, "lease": null, "is_releasing": false});
+    services.holdings = parse(json!({PROVIDER_ADDRESS: holder(7), "192.168.1.80": holder(8)}));
     services.by_vm.get_mut(&parse(json!("web"))).unwrap().settings = parse(json!({
         "network": "front", "internal": true, "keepClientAddress": true, "publish": [
             {"address": "192.168.1.80", "port": 80, "guestPort": 80},

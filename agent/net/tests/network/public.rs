@@ -1,6 +1,7 @@
 //! Kept client addresses, outbound addresses, providers' addresses and port ranges.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use blixard_host::net::exchange::ServiceFault;
 use blixard_host::net::link::FLOATING_LABEL;
@@ -9,6 +10,7 @@ use blixard_model::service::Backends;
 use blixard_net::facts::links::Link;
 use blixard_net::facts::routing_rules::{RoutingRule, Selector};
 use blixard_net::plan::ruleset::Table;
+use blixard_net::plan::services::leaving::Phase;
 use blixard_net::plan::services::stale_flows::{Flows, Translations};
 use serde_json::json;
 
@@ -84,6 +86,56 @@ fn a_vm_sends_nothing_until_its_host_holds_its_outbound_address() {
     assert_eq!(action(&host, outbound), "drop");
     host.directory.services.holdings.clear();
     assert_eq!(action(&host, outbound), "drop");
+}
+
+/// Returns a host that must release the address of `web`, whose local replica is leaving.
+fn handing_over() -> Host {
+    let mut host = hosts::public();
+    host.add_link(FLOATING_LABEL, Link::default(), &["192.168.1.80/32"]);
+    service(&mut host, "web").replicas[0].is_ready = false;
+    let services = &mut host.directory.services;
+    services.holdings = parse(json!({"192.168.1.80": {"node": 1, "attempt": 8, "lease": null, "is_releasing": true}}));
+    services.departures = parse(json!([{"instance": "web-0", "generation": 1, "is_stop": true}]));
+    host
+}
+
+#[test]
+fn a_handover_accepts_new_clients_only_while_it_is_serving() {
+    let mut host = handing_over();
+    assert_eq!(action(&host, "ip daddr { 192.168.1.80 } meta l4proto tcp"), "drop");
+    host.progress.phases.insert(parse(json!(8)), Phase::Serving);
+    assert!(action(&host, "ip daddr 192.168.1.80 tcp dport 80").ends_with("{ 0 : 10.80.0.3 } : 80"));
+}
+
+#[test]
+fn a_handover_needs_its_address_and_a_replica_with_open_connections() {
+    let [waiting, mut released, mut idle] = [handing_over(), handing_over(), handing_over()];
+    released.remove_link(FLOATING_LABEL);
+    idle.progress.finished.clone_from(&idle.directory.services.departures);
+    assert_eq!([waiting, released, idle].map(|host| host.plan().services.leaving.handovers.len()), [1, 0, 0]);
+}
+
+#[test]
+fn a_handover_also_waits_briefly_for_a_vm_that_shares_the_address() {
+    let mut host = handing_over();
+    service(&mut host, "app").settings = parse(json!({
+        "network": "front", "leaveSeconds": 300, "publish": [{"address": "192.168.1.80", "port": 25, "guestPort": 25}],
+    }));
+    let (_, handover) = host.plan().services.leaving.handovers.pop_first().unwrap();
+    assert_eq!(handover.replicas.values().map(Duration::as_secs).collect::<Vec<_>>(), [10, 2]);
+    assert_eq!(handover.followed, parse(json!(["10.80.0.3"])));
+}
+
+#[test]
+fn a_firewall_treats_the_holders_floating_address_like_its_own() {
+    for (allowed, passes) in [("192.168.1.1", true), ("192.168.1.80", false)] {
+        let mut host = hosts::public();
+        let rule = json!({"declared": {"peers": ["@hosts"], "tcp": [80]}, "addresses": [[allowed, allowed]]});
+        let policy = json!({"rules": {"Inbound": [rule]}, "declared_addresses": [], "translated": ["10.80.0.3"]});
+        host.directory.firewalls.policies = parse(json!({"web": policy}));
+        let rules = host.plan().rulesets[&Table::TranslatedFirewalls].to_string();
+        assert_eq!(rules.contains("192.168.1.80"), passes, "{rules}");
+    }
 }
 
 #[test]

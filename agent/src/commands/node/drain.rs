@@ -105,7 +105,7 @@ async fn wait_until_drained(client: Client, args: &DrainArgs, plan: &Confirmed) 
     };
 
     let watched = watch_with_meter(
-        |status| drain_progress(name, status),
+        |status| failed_route(name, status).map_or_else(|| drain_progress(name, status), WaitState::Failed),
         measure,
         client,
         options.path(),
@@ -211,6 +211,21 @@ fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
     remaining_workloads(member, status).map_or(WaitState::Done, WaitState::Pending)
 }
 
+/// Returns the error of a drain that has only routes left to wait for, of which a provider has refused one.
+///
+/// The drain of a shutdown waits for a retry instead, because its failure would only end the traffic sooner.
+fn failed_route(name: &NodeName, status: &proto::StatusReply) -> Option<String> {
+    let member = status.nodes.iter().find(|member| member.name == name.as_str())?;
+    let failed = member.awaited_routes.iter().find(|route| route.has_failed)?;
+    (member.held as usize == member.awaited_routes.len()).then(|| {
+        format!(
+            "{name} may still receive the traffic of a floating address: {}\n\
+             hint: keep {name} running; fix the cause, and repeat the drain",
+            failed.reason
+        )
+    })
+}
+
 /// Describes the instances and tasks that remain on a draining node and why, or returns `None` if it is empty.
 pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
     let host = &member.name;
@@ -223,13 +238,14 @@ pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusRe
     let placed: Vec<_> = status.instances.iter().filter(|instance| instance.node == *host).collect();
     let ports = status.services.iter().flat_map(|service| &service.ports);
     let floating: BTreeSet<_> = ports.filter(|port| port.holder == *host).map(|port| &port.address).collect();
-    let tasks = (member.held as usize).saturating_sub(placed.len() + floating.len());
+    let tasks = (member.held as usize).saturating_sub(placed.len() + floating.len() + member.awaited_routes.len());
     let held = format!("{} and {}", amounts::count(placed.len(), "instance"), amounts::count(tasks, "task"));
 
     let mut clauses = vec![format!("{host} still has {held}")];
     for address in floating {
         clauses.push(format!("it has not released the floating address {address}"));
     }
+    clauses.extend(member.awaited_routes.iter().map(|route| route.reason.clone()));
     for instance in placed.into_iter().chain(leaving) {
         if !instance.reason.is_empty() {
             clauses.push(why_remaining(instance, host, status));
@@ -300,6 +316,21 @@ mod tests {
             Some("alpha still has 0 instances and 1 task")
         );
         assert_eq!(remaining_workloads(&member(0), &nothing), None);
+    }
+
+    #[test]
+    fn a_providers_error_fails_a_drain_once_nothing_else_remains() {
+        let name: NodeName = "alpha".parse().unwrap();
+        let status = |held, has_failed| {
+            let awaited_routes = vec![proto::AwaitedRoute { reason: "no route".into(), has_failed, ..<_>::default() }];
+            let nodes = vec![proto::Node { name: name.to_string(), held, awaited_routes, ..<_>::default() }];
+            proto::StatusReply { nodes, ..<_>::default() }
+        };
+        let fails = [(1, false), (2, true), (1, true)].map(|(held, failed)| failed_route(&name, &status(held, failed)));
+        assert_eq!(fails.map(|error| error.is_some()), [false, false, true]);
+        let waiting = status(1, false);
+        let text = "alpha still has 0 instances and 0 tasks; no route";
+        assert_eq!(remaining_workloads(&waiting.nodes[0], &waiting).as_deref(), Some(text));
     }
 
     #[test]

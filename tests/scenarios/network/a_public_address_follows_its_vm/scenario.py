@@ -113,7 +113,8 @@ with subtest("a provider that does not respond is reported, and called again"):
     }
     apply(alpha, wanted)
     assert boot(mail, alpha) is beta
-    wait_for_status("problems", f"beta cannot get the floating address {PUBLIC}")
+    cause = "the program has timed out"
+    wait_for_status("problems", f"beta cannot get the floating address {PUBLIC} from its provider: {cause}")
     provider_responds.set()
     check_addresses()
 

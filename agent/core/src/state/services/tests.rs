@@ -127,6 +127,35 @@ fn an_update_and_a_scale_down_wait_for_each_host_until_it_is_fenced() {
 }
 
 #[test]
+fn a_stop_gets_no_more_time_once_every_host_has_finished_its_connections() {
+    let mut fixture = running(json!({ "web": service() }));
+    fixture.propose(Command::Restart { instance: id("web-1"), force: false });
+    let host = fixture.placement("web-1").unwrap().node;
+    let departure = directory(&fixture).departures.pop_first().unwrap();
+    let mut leave_seconds = |node, departed: &[Departure]| {
+        report(&mut fixture, node, ServiceReport { departed: departed.iter().cloned().collect(), ..<_>::default() });
+        assigned(&fixture, host.0).stop_delays(host)[&id("web-1")].leave_seconds
+    };
+    let finished = [departure.clone(), departure.finished()];
+    assert_eq!([1, 2].map(|node| leave_seconds(node, &finished)), [2, 2]);
+    assert_eq!(leave_seconds(3, &finished[..1]), 2, "a released agent sends no mark");
+    assert_eq!(leave_seconds(3, &finished), 0);
+}
+
+#[test]
+fn a_shutdown_of_the_cluster_shortens_the_wait_for_connections() {
+    let mut web = service();
+    web["leaveSeconds"] = json!(300);
+    let mut fixture = running(json!({ "web": web }));
+    fixture.propose(Command::Restart { instance: id("web-1"), force: false });
+    let host = fixture.placement("web-1").unwrap().node;
+    let leave_seconds = |fixture: &Fixture| assigned(fixture, host.0).stop_delays(host)[&id("web-1")].leave_seconds;
+    assert_eq!(leave_seconds(&fixture), 300);
+    fixture.propose(Command::BeginShutdown { timeout_seconds: 60 });
+    assert_eq!(leave_seconds(&fixture), 2);
+}
+
+#[test]
 fn a_host_that_delays_a_stop_is_notified_when_the_service_changes_or_is_removed() {
     let published = |seconds| json!({ "web": { "network": "back", "publish": [{ "port": 80, "guestPort": 80 }], "leaveSeconds": seconds } });
     for services in [published(2), json!({})] {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use crate::api::view::standbys::Relays;
-use crate::api::view::suspension;
+use crate::api::view::{provider_routes, suspension};
 use crate::api::{Service, parse};
 
 /// A report that is not repeated for this long is dropped, because its host is down or cannot reach this server.
@@ -143,6 +143,11 @@ pub(crate) fn relays(reports: &HostReports) -> Relays {
     current(reports).map(|(host, report)| (host.clone(), by_instance(report))).collect()
 }
 
+/// Returns the providers' routes in the reports that have not expired.
+pub(crate) fn provider_routes(reports: &HostReports) -> provider_routes::Reported {
+    current(reports).map(|(host, report)| (host.to_string(), report.provider_routes.clone())).collect()
+}
+
 /// Returns the runner that the guest of `instance` on `host` has booted from, if the host reports it.
 pub(crate) fn booted_runner<'a>(reports: &'a HostReports, host: &NodeName, instance: &str) -> Option<&'a str> {
     let report = &reports.get(host).filter(|received| received.is_current(Instant::now()))?.report;
@@ -186,7 +191,7 @@ pub(crate) fn describe_set_aside(reports: &HostReports, volumes: &mut [proto::Vo
     }
 }
 
-fn entry_counts(report: &proto::VolumeReport) -> [usize; 8] {
+fn entry_counts(report: &proto::VolumeReport) -> [usize; 9] {
     let suspended = report.suspension.as_ref().map_or(0, |suspension| suspension.instances.len().max(1));
     [
         suspended,
@@ -197,6 +202,7 @@ fn entry_counts(report: &proto::VolumeReport) -> [usize; 8] {
         report.booted_runners.len(),
         report.guests.len(),
         report.listed_servers.len(),
+        report.provider_routes.len(),
     ]
 }
 

@@ -34,6 +34,12 @@ pub fn problem(state: &State, vm: &VmName, address: Ipv4Addr) -> Option<Problem>
             };
             (format!("is on {host}, which is unreachable"), hint)
         }
+        // The holder still serves the address while it waits for open connections.
+        (Some(holder), Some(node))
+            if holder.is_releasing && node == holder.node && (!is_detached || has_leaving_replica(state, node, vm)) =>
+        {
+            return None;
+        }
         (Some(holder), _) if holder.is_releasing => {
             let host = state.name_of(holder.node);
             (format!("waits for {host} to release it"), journal_hint(&host))
@@ -81,6 +87,11 @@ fn can_serve(state: &State, node: NodeId, vm: &VmName, address: Ipv4Addr) -> boo
     let is_apart =
         state.followed_vm(address) == Some(vm) && lacks_replica(state, node, address) && has_reachable_host(state, vm);
     !is_apart && unfit(state, node, address) != Some(Unfit::NotAttached)
+}
+
+fn has_leaving_replica(state: &State, node: NodeId, vm: &VmName) -> bool {
+    let mut placements = state.instances_of(vm).filter_map(|(_, instance)| instance.placement.as_deref());
+    placements.any(|placement| placement.node == node && state.has_open_connections(placement))
 }
 
 fn has_reachable_host(state: &State, vm: &VmName) -> bool {

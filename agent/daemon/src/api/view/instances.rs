@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::ops::Bound;
+use std::time::Duration;
 
 use blixard_cluster::server;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm, may_run_elsewhere};
 use blixard_core::state::{CachedState, Instance, Owner, Placement, State, StopReason, Vm};
 use blixard_model::command::RunnerPresence;
 use blixard_model::health::Health;
+use blixard_model::service::CONFIRMATION_TIMEOUT;
 use blixard_model::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -54,7 +56,9 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         migrations::show(state, relays, id, &mut shown);
         page.problems.extend(migrations::problem(state, id, server::now()));
         page.problems.extend(migrations::show_outdated_hypervisor(state, id, &mut shown));
-        page.problems.extend(health::problem(&shown, inner, problem_of(&shown)));
+        if !inner.placement.as_deref().is_some_and(|placement| is_leaving_for_update(state, id, placement)) {
+            page.problems.extend(health::problem(&shown, inner, problem_of(&shown)));
+        }
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
 
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
@@ -278,9 +282,20 @@ fn shown_state(
     {
         return (shown, placement.phase_since, absence);
     }
+    let is_updating = is_leaving_for_update(state, id, placement);
     let late = state.hosts_delaying(placement);
-    if !late.is_empty() && placement.message.is_empty() {
-        let reason = format!("leaving its service; not yet confirmed by {}", state.names_of(&late));
+    let is_leaving = !late.is_empty() || (placement.stopping && state.has_open_connections(placement));
+    if is_updating || (is_leaving && placement.message.is_empty()) {
+        let shown = match is_updating {
+            true if placement.in_place && !placement.stopping => InstanceState::Running,
+            true => InstanceState::Stopping,
+            false => shown,
+        };
+        let reason = if late.is_empty() {
+            "leaving its service; waiting for open connections".to_owned()
+        } else {
+            format!("leaving its service; not yet confirmed by {}", state.names_of(&late))
+        };
         return (shown, placement.phase_since, reason);
     }
     if placement.stopping && inner.target_node() == Some(placement.node) {
@@ -293,6 +308,22 @@ fn shown_state(
         return (shown, placement.phase_since, format!("waiting for {awaited} to become ready (after)"));
     }
     (shown, placement.phase_since, reason)
+}
+
+/// Returns whether the previous guest of an update still runs, because its host waits for it to leave its service.
+fn is_leaving_for_update(state: &State, id: &InstanceId, placement: &Placement) -> bool {
+    let Some(update) = state.update_start(id) else { return false };
+    let Some(service) = state.services().get(&id.vm) else { return false };
+
+    // A host that is stuck or has a released agent never reports the end, so the wait counts only until its timeout.
+    let timeout = CONFIRMATION_TIMEOUT + Duration::from_secs(service.leave_seconds.into());
+    let elapsed = Duration::from_millis(server::now().0.saturating_sub(update.at.max(placement.phase_since).0));
+    let has_other_reason = !placement.message.is_empty() && !placement.in_place;
+    state.is_alive(placement.node)
+        && state.has_open_connections(placement)
+        && elapsed < timeout
+        && !has_other_reason
+        && placement.consecutive_exits == 0
 }
 
 /// Like [`shown_state`], for an instance without a placement.

@@ -48,5 +48,7 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
         out_of_sync: state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id)),
         networks: networks::of_host(state, id),
         broken_tunnels: state.broken_tunnels(id).map(|peer| state.name_of(peer)).collect(),
+        // These come from the reports of the hosts.
+        awaited_routes: Vec::new(),
     }
 }

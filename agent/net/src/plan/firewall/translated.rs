@@ -3,34 +3,37 @@
 //! That applies to services, to NAT, and to the host's unprivileged programs, such as tasks and guests with user networking.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use blixard_model::firewall::{FirewallDirectory, Policy};
 use blixard_model::manifest::Direction::Inbound;
-use blixard_model::types::{NetworkName, VmName};
+use blixard_model::types::{AddressSet, Interval, NetworkName, VmName};
 
 use super::rules::{self, PeerField};
 use crate::plan::ruleset::{Ruleset, addresses, braced, each};
+use crate::plan::services::sources::Sources;
 
 const CLIENT: PeerField = PeerField { family: "ip", expression: "ct original ip saddr" };
 
 /// Returns the rules for the time in which the services change. They keep the checks that only `previous` has.
-pub fn transitional(previous: &BTreeMap<VmName, Policy>, directory: &FirewallDirectory) -> Ruleset {
+pub fn transitional(previous: &BTreeMap<VmName, Policy>, directory: &FirewallDirectory, sources: &Sources) -> Ruleset {
     let mut both = directory.clone();
     for (vm, before) in previous {
         if both.policies.get(vm).is_none_or(|policy| policy.translated.is_empty()) {
             both.policies.insert(vm.clone(), before.clone());
         }
     }
-    ruleset(&both)
+    ruleset(&both, sources)
 }
 
-pub fn ruleset(directory: &FirewallDirectory) -> Ruleset {
+pub fn ruleset(directory: &FirewallDirectory, sources: &Sources) -> Ruleset {
     let mut table = Ruleset::default();
     let mut owners = BTreeMap::new();
     for (vm, policy) in directory.policies.iter().filter(|(_, policy)| !policy.translated.is_empty()) {
         rules::add_counters(&mut table, vm, policy);
         let chain = rules::chain_name(vm, Inbound);
-        let by_port = rules::add_peer_chains(&mut table, vm, policy, Inbound, &[CLIENT], "accept");
+        let by_port =
+            rules::add_peer_chains(&mut table, vm, &with_holder_as_host(policy, sources), Inbound, &[CLIENT], "accept");
         table.chain(&chain, by_port + &rules::final_drop(vm, Inbound));
         owners.extend(policy.translated.iter().map(|ip| (ip, format!("{ip} : goto {chain}"))));
     }
@@ -59,4 +62,21 @@ pub fn ruleset(directory: &FirewallDirectory) -> Ruleset {
         "ct status & (snat | dnat) == snat goto check",
     );
     table
+}
+
+/// Returns `policy` with rules that treat this host's floating addresses like its own. Only its programs can have them
+/// as their source here: the kernel discards such packets from other machines, and a guest still has its private one.
+fn with_holder_as_host(policy: &Policy, sources: &Sources) -> Policy {
+    let mut policy = policy.clone();
+    for rule in policy.rules.get_mut(&Inbound).into_iter().flatten() {
+        for (&floating, &own) in &sources.host_addresses {
+            let floating: AddressSet = [Interval::from(IpAddr::V4(floating))].into_iter().collect();
+            rule.addresses = if rule.addresses.contains(IpAddr::V4(own)) {
+                rule.addresses.intervals().chain(floating.intervals()).collect()
+            } else {
+                rule.addresses.without(&floating)
+            };
+        }
+    }
+    policy
 }

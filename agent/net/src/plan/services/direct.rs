@@ -13,13 +13,19 @@ use super::COUNTER_PREFIX;
 use crate::facts::links::Links;
 use crate::plan::ruleset::{Ruleset, braced};
 
+/// How long `flows` keeps a connection from its start.
+pub const FLOW_SECONDS: u64 = 5 * 24 * 3600;
+/// How long `flows` keeps a connection after the client has closed it.
+pub const CLOSED_FLOW_SECONDS: u64 = 120;
+
 const FLOW: &str = "ip saddr . tcp sport . ip daddr . tcp dport";
 const SYN: &str = "tcp flags & (syn | ack) == syn";
 const CLOSING: &str = "tcp flags & (fin | rst)";
 
 pub fn ruleset(directory: &Directory, links: &Links) -> Ruleset {
     let mut table = Ruleset::default();
-    table.dynamic_set("flows", "ipv4_addr . inet_service . ipv4_addr . inet_service : ipv4_addr", "5d", 262_144);
+    let timeout = format!("{}d", FLOW_SECONDS / (24 * 3600));
+    table.dynamic_set("flows", "ipv4_addr . inet_service . ipv4_addr . inet_service : ipv4_addr", &timeout, 262_144);
 
     for name in directory.networks.keys() {
         let bridge = name.bridge();
@@ -71,7 +77,7 @@ fn of_service(service: &Backends, counter: &str, bridge: &str) -> String {
     }
 
     if let Some(any) = replicas.first() {
-        _ = writeln!(text, "{CLOSING} != 0 update @flows {{ {FLOW} timeout 2m : {} }}", any.ip);
+        _ = writeln!(text, "{CLOSING} != 0 update @flows {{ {FLOW} timeout {CLOSED_FLOW_SECONDS}s : {} }}", any.ip);
     }
 
     format!(

@@ -13,10 +13,12 @@ use super::return_routes::ReturnRoutes;
 use super::{COUNTER_PREFIX, Entry, Frontend, ServicePlan};
 use crate::plan::ruleset::{Ruleset, braced, each};
 
+/// The first translation of a connection is final, so these rules precede Docker's, which have -100.
+const DNAT_PRIORITY: i32 = -105;
 const TO_THIS_HOST: &str = "fib daddr type local goto published";
 
 pub fn ruleset(directory: &Directory, plan: &ServicePlan) -> Ruleset {
-    let ServicePlan { frontends, provider_links, return_routes, sources, .. } = plan;
+    let ServicePlan { frontends, provider_links, return_routes, sources, leaving, .. } = plan;
     let mut table = Ruleset::default();
     if frontends.is_empty() {
         return table;
@@ -31,14 +33,17 @@ pub fn ruleset(directory: &Directory, plan: &ServicePlan) -> Ruleset {
     table.chain("refuse", "meta l4proto tcp reject with tcp reset\nreject");
     table.chain("internal", rules.internal.join("\n"));
     table.chain("on-hosts", rules.on_hosts.join("\n"));
-    table.chain("published", published(directory, &rules.on_floating));
+    let closed = each(braced(leaving.closed_addresses()), |all| format!("ip daddr {all} meta l4proto tcp drop"));
+    table.chain("published", closed + &published(directory, &rules.on_floating));
 
     // A provider delivers to the former holder until it has changed the route, so a host also translates the provider's
     // addresses that it does not hold.
     let delivered = each(provider_links, |(ip, link)| format!("iifname \"{link}\" ip daddr {ip} goto published"));
     let prerouting = from_guests(directory) + &delivered + TO_THIS_HOST;
-    table.base_chain("prerouting", "nat hook prerouting priority -100", prerouting);
-    table.base_chain("output", "nat hook output priority -100", format!("jump internal\n{TO_THIS_HOST}"));
+    // A chain cannot change its priority. Released versions leave chains named `prerouting` and `output`, with -100.
+    table.base_chain("arriving", &format!("nat hook prerouting priority {DNAT_PRIORITY}"), prerouting);
+    let output = format!("jump internal\n{TO_THIS_HOST}");
+    table.base_chain("from-host", &format!("nat hook output priority {DNAT_PRIORITY}"), output);
     table.base_chain("postrouting", "nat hook postrouting priority 100", masquerade(directory));
 
     if let Some(replies) = mark_replies(directory, return_routes) {

@@ -24,6 +24,9 @@ pub struct Sources {
     outbound: BTreeMap<Ipv4Addr, Outbound>,
     /// The destinations that see the host's address in any case: hosts, and VMs on a LAN whose firewall trusts their checks.
     within_cluster: BTreeSet<IpAddr>,
+    /// The host's own address for each floating address that it holds. Its programs connect to such an address from that
+    /// same address, which is neither a host's for a firewall nor a client's for a replica.
+    pub(in crate::plan) host_addresses: BTreeMap<Ipv4Addr, Ipv4Addr>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,12 +68,22 @@ impl Sources {
             }
         }
 
+        for &ip in directory.services.holdings.keys() {
+            let own = floating_link(facts, ip).and_then(|link| facts.links.addresses_of(link).next());
+            sources.host_addresses.extend(own.map(|own| (ip, own.ip)));
+        }
+
         if !sources.outbound.is_empty() {
             let checked = directory.firewalls.policies.values().flat_map(|policy| &policy.translated);
             sources.within_cluster =
                 directory.host_addresses.keys().chain(checked).copied().filter(IpAddr::is_ipv4).collect();
         }
         sources
+    }
+
+    /// Returns the address of a client, with this host's own in place of a floating one.
+    pub(super) fn as_host(&self, client: Ipv4Addr) -> Ipv4Addr {
+        self.host_addresses.get(&client).copied().unwrap_or(client)
     }
 
     /// Returns the floating address from which this host sends a guest's packets to `destination`.
@@ -86,7 +99,9 @@ impl Sources {
         let subnets = braced(directory.networks.values().map(|network| network.settings.subnet));
         let Some((subnets, kept)) = subnets.zip(braced(&self.kept)) else { return };
         let published = format!("ct status dnat ip daddr {kept} ct original ip daddr != {subnets}");
-        table.base_chain("kept", BEFORE_MASQUERADE, format!("{published} ip saddr != {subnets} snat to ip saddr"));
+        let of_host = each(&self.host_addresses, |(ip, own)| format!("{published} ip saddr {ip} snat to {own}"));
+        let of_clients = format!("{published} ip saddr != {subnets} snat to ip saddr");
+        table.base_chain("kept", BEFORE_MASQUERADE, of_host + &of_clients);
         // A forged private source would be masqueraded, and so look like a neighbour.
         let from_outside = format!("iifname != \"{}*\"", NetworkName::BRIDGE_PREFIX);
         let forged = format!("{from_outside} ip saddr {subnets} {published} drop");

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use blixard_model::manifest::Protocol;
-use blixard_model::types::{InstanceId, Subnet};
+use blixard_model::types::Subnet;
 
 use super::sources::Sources;
 use super::{Entry, Frontend};
@@ -36,12 +36,7 @@ pub struct Translations {
 
 impl Translations {
     pub fn of(Plan { directory, services, .. }: &Plan) -> Self {
-        let leaving = directory.services.departures.iter().filter_map(|departure| {
-            let InstanceId { vm, replica } = &departure.instance;
-            let service = directory.services.by_vm.get(vm)?;
-            let replica = service.replicas.iter().find(|one| one.number == *replica)?;
-            Some((replica.ip, Duration::from_secs(service.settings.leave_seconds.into())))
-        });
+        let leaving = services.leaving.replicas.values().map(|replica| (replica.ip, replica.timeout));
         Self {
             frontends: services.frontends.clone(),
             hosts: directory.host_addresses.keys().copied().collect(),
@@ -67,7 +62,7 @@ impl Translations {
         let Flows { protocol, client, target, source, .. } = flows;
         let is_outside = !self.private_subnets.iter().any(|subnet| subnet.contains(client.into()));
         let (targets, has_right_source) = match &frontend.local_targets {
-            Some(local) if is_outside => (local, source == client),
+            Some(local) if is_outside => (local, source == self.sources.as_host(client)),
             _ => (&frontend.targets, !self.lacks_masquerade(flows)),
         };
         let may_finish = protocol == Protocol::Udp && self.leaving.contains_key(target.ip());
