@@ -97,7 +97,10 @@ in
     leaveSeconds = mkOption {
       type = types.ints.between 0 300;
       default = 2;
-      description = "Time for open requests, from when a replica gets no new connections until its shutdown or update begins.";
+      description = ''
+        Maximum time for open connections, from when a replica gets no new ones until its shutdown or update begins. The wait
+        ends with the last connection.
+      '';
     };
     failover = mkOption {
       type = types.enum [

@@ -70,7 +70,7 @@ in
       type = types.ints.between 0 1500;
       default = 300;
       description = ''
-        Maximum time in seconds that a shutdown or reboot waits for this host's VMs to move to other hosts.
+        Maximum time in seconds that a shutdown or reboot waits for this host's VMs and floating addresses to move.
         `blixard-drain.service` drains the host, and `blixard.service` uncordons it after the next boot, unless it was
         already cordoned or drained. Guests migrate live only in the first half of this time, and restart on other hosts
         afterwards. If the value is 0, or the cluster has no quorum, no VM is moved. Remaining VMs stop with the host:

@@ -35,7 +35,7 @@ let
     timeoutSeconds = mkOption {
       type = types.ints.between 1 600;
       default = 60;
-      description = "Time after which the program is killed, and has failed.";
+      description = "Time after which the program is killed, and has failed. The API of dedicated servers can need 180.";
     };
   };
 

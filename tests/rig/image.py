@@ -21,7 +21,7 @@ PACKAGES = """
     nix-bin socat busybox-static openssh-client dropbear-bin openssh-sftp-server sqlite3 e2fsprogs
     fdisk qemu-utils xz-utils avahi-daemon libnss-mdns nftables rclone
     qemu-system-x86 ovmf virtiofsd restic dnsmasq-base wireguard-tools wireguard-go systemd-resolved iperf3
-    conntrack haproxy wrk sudo
+    conntrack haproxy wrk sudo caddy jq
 """.split()
 # QEMU is that of the backports, as new as on NixOS. SUITE's own is the oldest that can migrate guests and replicate volumes.
 # Its earliest version is used, because QEMU 11.1 cannot load the virtio devices of late ones.
@@ -50,7 +50,7 @@ MASKED = """
     apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer
     systemd-tmpfiles-clean.timer avahi-daemon.service avahi-daemon.socket systemd-sysusers.service systemd-initctl.socket
     systemd-tmpfiles-setup-dev.service systemd-remount-fs.service systemd-user-sessions.service dev-mqueue.mount
-    haproxy.service
+    haproxy.service caddy.service
     sys-fs-fuse-connections.mount run-lock.mount ldconfig.service systemd-journal-catalog-update.service systemd-update-done.service
 """.split()
 

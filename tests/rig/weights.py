@@ -25,6 +25,7 @@ WEIGHTS: dict[str, float] = {
     "scenario firewalls_match_their_model": 0.8,
     "scenario a_cluster_heals_during_maintenance": 0.8,
     "scenario a_guest_migrates_live": 0.8,
+    "scenario a_proxy_loses_no_request": 1,
     "scenario a_service_loses_no_request": 1.2,
     "scenario the_templates_service_fails_over": 1.2,
     "scenario volume_jobs_run_on_any_host": 0.8,
