@@ -202,7 +202,7 @@ impl State {
         departure.map(|departure| self.unconfirmed(&departure).collect()).unwrap_or_default()
     }
 
-    /// Returns whether a replica has left its service, and some host may still have connections to it that have time.
+    /// Returns whether a replica has left its service, and some host may still wait for its open connections.
     pub fn has_open_connections(&self, placement: &Placement) -> bool {
         let departure = departure(placement).filter(|left| self.services().contains_key(&left.instance.vm));
         departure.is_some_and(|departure| !self.is_departure_finished(&departure))

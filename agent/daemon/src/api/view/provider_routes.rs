@@ -10,6 +10,7 @@ use blixard_core::schedule::floating::successor;
 use blixard_core::state::{FailoverState, State};
 use blixard_host::net::exchange::route_unit;
 use blixard_model::manifest::Service;
+use blixard_model::service::floating::Holder;
 use blixard_model::types::{Failover, NodeId};
 use blixard_proto::api::{self as proto, AwaitedRoute};
 
@@ -45,45 +46,65 @@ fn addresses_of(host: &str, state: &State, reported: &Reported) -> BTreeSet<Ipv4
 
 /// Returns why the provider may still route `address` to the `drained` host, unless no other host would take it.
 fn awaited(state: &State, reported: &Reported, drained: NodeId, address: Ipv4Addr) -> Option<AwaitedRoute> {
-    let waiting = |reason| Some(AwaitedRoute { address: address.to_string(), reason, has_failed: false });
-    let failing = |reason| Some(AwaitedRoute { address: address.to_string(), reason, has_failed: true });
-    let for_next_holder = || {
-        successor(state, address, Some(drained)).filter(|_| state.absent().is_empty())?;
-        waiting(format!("the floating address {address} has no new host yet"))
-    };
-
-    let Some(holder) = state.holders().get(&address) else { return for_next_holder() };
+    let Some(holder) = state.holders().get(&address) else { return awaited_successor(state, drained, address) };
     if holder.node == drained {
         // The address is still one of the host's workloads.
         return None;
     }
+
     let host = state.name_of(holder.node);
     let routes = reported.get(&host);
     let route = routes.into_iter().flatten().find(|route| route.address == address.to_string());
     let current = route.filter(|route| route.attempt == holder.attempt.0);
 
     // A host that reports no route has a released agent, or has the address on its LAN.
-    if current.is_some_and(|route| route.is_routed) || (routes.is_some() && route.is_none()) {
+    let has_no_provider = routes.is_some() && route.is_none();
+    if has_no_provider || current.is_some_and(|route| route.is_routed) {
         return None;
     }
+
     if !state.is_alive(holder.node) {
-        let is_frozen = matches!(state.failover_state(), FailoverState::Frozen { .. });
-        if holder.failover() == Failover::Automatic && !is_frozen {
-            return for_next_holder();
-        }
-        return failing(format!("{host} is unreachable, and its provider may not have routed {address} to it"));
+        return awaited_from_lost_holder(state, drained, address, holder);
     }
     if routes.is_none() {
-        return waiting(format!("{host} has not reported whether it serves {address}"));
+        return Some(pending(address, format!("{host} has not reported whether it serves {address}")));
     }
-    let Some(failed) = current.filter(|route| !route.error.is_empty()) else {
-        return waiting(format!("the provider has not routed {address} to {host} yet"));
+
+    let Some(error) = current.map(|route| &route.error).filter(|error| !error.is_empty()) else {
+        return Some(pending(address, format!("the provider has not routed {address} to {host} yet")));
     };
-    failing(format!(
-        "{host} cannot get {address} from its provider: {} (see {} there)",
-        failed.error,
-        route_unit(address)
-    ))
+    let unit = route_unit(address);
+    Some(failed(address, format!("{host} cannot get {address} from its provider: {error} (see {unit} there)")))
+}
+
+/// Like [`awaited`], for an unreachable `holder` that has not reported the route.
+fn awaited_from_lost_holder(
+    state: &State,
+    drained: NodeId,
+    address: Ipv4Addr,
+    holder: &Holder,
+) -> Option<AwaitedRoute> {
+    let is_frozen = matches!(state.failover_state(), FailoverState::Frozen { .. });
+    if holder.failover() == Failover::Automatic && !is_frozen {
+        return awaited_successor(state, drained, address);
+    }
+
+    let host = state.name_of(holder.node);
+    Some(failed(address, format!("{host} is unreachable, and its provider may not have routed {address} to it")))
+}
+
+/// Like [`awaited`], for an address that needs a new holder.
+fn awaited_successor(state: &State, drained: NodeId, address: Ipv4Addr) -> Option<AwaitedRoute> {
+    let has_successor = state.absent().is_empty() && successor(state, address, Some(drained)).is_some();
+    has_successor.then(|| pending(address, format!("the floating address {address} has no new host yet")))
+}
+
+fn pending(address: Ipv4Addr, reason: String) -> AwaitedRoute {
+    AwaitedRoute { address: address.to_string(), reason, has_failed: false }
+}
+
+fn failed(address: Ipv4Addr, reason: String) -> AwaitedRoute {
+    AwaitedRoute { has_failed: true, ..pending(address, reason) }
 }
 
 #[cfg(test)]
