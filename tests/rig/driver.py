@@ -23,6 +23,7 @@ from kvm.rig import KvmRig
 from machine import BaseMachine, Failure, Machine
 from network import Network, run
 from observer import Observer
+from postgres_guest import system_disk
 from pulses import Pulses
 from report import Report, quantile
 from store import MOBILE, store, within_limit
@@ -43,6 +44,8 @@ def prepare(scenarios: Sequence[str] = ()) -> None:
     scripts = [script(name) if name in claims() else MEASURED / f"{name}.py" for name in scenarios]
     if any("cloud_image" in file.read_text() for file in scripts):
         cloud_image()
+    if any("postgres_guest" in file.read_text() for file in scripts):
+        system_disk()
     if {OTHER_HOSTS.get(name, name) for name in scenarios} & set(kvm_scenarios()):
         boot_files()
     else:

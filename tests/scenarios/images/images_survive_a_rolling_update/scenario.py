@@ -5,7 +5,7 @@ import socket
 
 import manifests
 from cloud_image import cloud_image
-from image_vms import OLD_QEMU, boot_sector, edited, image_manifest, qemu_version, uefi_shell, write
+from image_vms import OLD_QEMU, edited, image_manifest, qemu_version, uefi_shell
 from qmp import Monitor
 
 SOURCE = "/opt/images/debian.qcow2"
@@ -35,9 +35,10 @@ with subtest("both guests run on QEMU 10"):
         start_all()
     wait_for_cluster(hosts)
     for host in hosts:
-        write(host, "/srv/disk", boot_sector(""))
+        # With an empty FAT file system, UEFI starts its shell, and the disk is not reported as incompatible.
+        host.succeed("truncate -s 2M /srv/disk; busybox mkdosfs /srv/disk")
         # No guest could run on this firmware.
-        host.succeed("truncate -s 2M /srv/disk; truncate -r /usr/share/OVMF/OVMF_CODE.fd /srv/firmware; chmod 644 /srv/*")
+        host.succeed("truncate -r /usr/share/OVMF/OVMF_CODE.fd /srv/firmware; chmod 644 /srv/*")
     declared = image_manifest(hosts, {"debian": SOURCE, "firmware": "/srv/disk"})
     debian = declared["vms"]["debian"]
     change = f"sed -i 's|echo first-boot|{SERVER}|' share/cloud-init/user-data"
