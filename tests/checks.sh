@@ -61,7 +61,7 @@ static_checks() {
     check "formatting of the web UI" "$page_tools/prettier" --print-width 120 --embedded-language-formatting off \
       --check agent/daemon/ui '!agent/daemon/ui/vendor/**' modules/monitoring
   else
-    skip "checks of the web UI" "npm is missing, or can't install typescript and prettier here"
+    skip "checks of the web UI" "Node.js 26 is missing, or npm can't install typescript and prettier here"
   fi
   install_prometheus
   check "alert rules" env PATH="$prometheus_tools:$PATH" promtool test rules "$here/lints/alerts.yml"

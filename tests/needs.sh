@@ -6,7 +6,7 @@
   export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 
 # Only this release runs clippy and fails on warnings, because each new one adds lints. CI uses it.
-pinned_rust=1.95
+pinned_rust=1.100
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -90,7 +90,7 @@ need() {
 need_build() {
   need cc="gcc libc6-dev"
   if ! run_cargo --version >/dev/null 2>&1; then
-    say "Rust 1.90 or newer is missing, and Debian 12 has an older one: install it with rustup, then run this again."
+    say "Rust $pinned_rust is missing, and Debian 12 has an older one: install it with rustup, then run this again."
     exit 1
   fi
 }

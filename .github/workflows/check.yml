@@ -65,13 +65,17 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: agent/daemon/ui/package.json
       # The rig's hosts run Debian, so the agent must link against Debian's glibc.
       - name: Run it on Debian 12
         run: |
           docker run --rm --init --privileged --cgroupns=host \
             --volume /dev:/dev --volume /tmp --volume /var/cache/blixard-rig \
-            --volume "$PWD:/source" --workdir /source rust:1.95-bookworm \
-            sh -c 'apt-get update && apt-get install --yes --no-install-recommends npm && ${{ matrix.command }}'
+            --volume "$(dirname "$(command -v node)")/..:/opt/node:ro" \
+            --volume "$PWD:/source" --workdir /source rust:1.100-bookworm \
+            sh -c 'PATH=/opt/node/bin:$PATH ${{ matrix.command }}'
 
   dependencies:
     name: advisories, licences and sources

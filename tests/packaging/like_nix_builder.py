@@ -130,7 +130,7 @@ def run_restricted(program: Path, arguments: list[str]) -> int:
 
 def root_tests(program: Path, arguments: list[str]) -> list[str]:
     """Returns the tests named as_root_* that the arguments select."""
-    if program.parent.name != "deps":  # A doctest, which would run instead of listing anything.
+    if program.name == "rust_out":  # A doctest, which would run instead of listing anything.
         return []
     listed = subprocess.check_output([program, *arguments, "--list"], text=True)
     return [line.removesuffix(": test") for line in listed.splitlines() if AS_ROOT in line]

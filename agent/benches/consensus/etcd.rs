@@ -204,6 +204,7 @@ impl Credentials {
     fn client(&self) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.clone()).expect("a certificate");
+        #[expect(deprecated, reason = "the agent uses this provider")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(self.key.clone()));
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

@@ -509,7 +509,7 @@ fn rows(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]> 
 }
 
 fn encoded(checkpoint: &Checkpoint) -> Vec<u8> {
-    postcard::to_stdvec(checkpoint).expect("numbers always encode")
+    postcard::to_vec(checkpoint).expect("numbers always encode")
 }
 
 /// Converts an error from opening the database.

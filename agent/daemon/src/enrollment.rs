@@ -381,5 +381,5 @@ fn deserialize_members<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Mem
 }
 
 fn encode(stored: &StoredEnrollment) -> Vec<u8> {
-    postcard::to_stdvec(stored).expect("an enrollment is always serializable")
+    postcard::to_vec(stored).expect("an enrollment is always serializable")
 }

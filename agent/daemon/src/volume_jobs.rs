@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 /// their client may still be waiting for another host.
 const MIN_FINISHED: usize = 100;
 const MAX_FINISHED: usize = 2000;
-const MIN_RETENTION: Duration = Duration::from_secs(24 * 3600);
+const MIN_RETENTION: Duration = Duration::from_hours(24);
 /// How long a test copy outlives its command. A rehearsal or boot test so survives a restart of the agent.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -33,12 +33,16 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::NEWER_AGENT_HINT;
 use crate::types::{HealthCheck, Level, Need};
+
+/// The error of `postcard::from_bytes`.
+pub type DecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
 
 /// The level from which `apply` stores refusals, manifest differences and task abort reasons as values instead of text.
 pub const VALUES_SINCE: Level = Level(7);
@@ -129,8 +133,10 @@ fn byte(level: Level) -> u8 {
 
 fn encode<T: Serialize>(value: &T, since: Level, mark: impl Fn(Level) -> Vec<u8>) -> Vec<u8> {
     let write = |level| {
-        let (bytes, needs) = with_level(level, || postcard::to_extend(value, mark(level)));
-        (bytes.expect("postcard can encode every stored type"), needs)
+        let mut bytes = mark(level);
+        let (written, needs) = with_level(level, || postcard::to_extend(value, &mut bytes));
+        written.expect("postcard can encode every stored type");
+        (bytes, needs)
     };
     let (bytes, needs) = write(since);
     if needs <= since {

@@ -17,8 +17,8 @@ use crate::types::{
 };
 
 /// A start that takes longer is reported as slow.
-pub const SLOW_START: Duration = Duration::from_secs(5 * 60);
-const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+pub const SLOW_START: Duration = Duration::from_mins(5);
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_mins(15);
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(150);
 /// The longest stop timeout that a VM may declare: drains and host shutdowns wait for it.
 pub const MAX_STOP_TIMEOUT_SECONDS: u16 = 3600;

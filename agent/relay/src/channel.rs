@@ -106,7 +106,7 @@ impl Channel {
 
     /// Queues a message for [`Self::flush`]. Part of a large one is sent at once.
     pub fn send(&mut self, header: &impl Serialize, payload: &[u8]) {
-        let header = postcard::to_stdvec(header).expect("messages are serialisable");
+        let header = postcard::to_vec(header).expect("messages are serialisable");
         let size = |part: &[u8]| u32::try_from(part.len()).expect("messages are small").to_be_bytes();
         let start = [&size(&header), &size(payload), &header[..]].concat();
         let mut pieces = payload.chunks(WRITE_BYTES);

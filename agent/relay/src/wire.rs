@@ -141,7 +141,7 @@ pub struct Receipt {
 
 impl Receipt {
     pub fn encode(durability: Durability, proof: Proof) -> Vec<u8> {
-        postcard::to_stdvec(&(durability, proof)).expect("it is serialisable")
+        postcard::to_vec(&(durability, proof)).expect("it is serialisable")
     }
 
     /// Returns as much as the standby's release has sent.

@@ -1,5 +1,3 @@
-use clap::CommandFactory as _;
-
 use super::*;
 
 /// Returns the arguments that have no help text, each with its command.

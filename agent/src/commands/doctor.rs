@@ -66,13 +66,14 @@ pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
     if status.survival.is_some_and(|survival| survival.losses.iter().any(|loss| !loss.stranded.is_empty())) {
         text.push_str("; the loss of a host would leave VMs without a host, see `blixard status`");
     }
-    options.output.print_result(
+    let _ = options.output.print_result(
         &fold(&text, width::stdout()),
         || serde_json::json!({ "healthy": is_healthy, "findings": findings }),
     )?;
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+#[expect(clippy::result_large_err, reason = "an examined host is larger")]
 async fn examine(mut client: Client, node: proto::Node) -> Result<Host, (proto::Node, Status)> {
     let request = proto::ExamineRequest { host: node.name.clone() };
     let requested_at = now();

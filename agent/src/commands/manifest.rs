@@ -147,7 +147,7 @@ pub async fn plan(PlanArgs { file, rehearse, vm, options }: &PlanArgs) -> CliRes
     let request = proto::ManifestRequest { json: json.clone(), from: requester() };
     let reply = client.plan(request).await.map_err(CliError::Rpc)?.into_inner();
     if !options.output.json {
-        print(&text::plan(&reply, current_style()))?;
+        let _ = print(&text::plan(&reply, current_style()))?;
     }
     let mut document = json::plan(reply);
     let mut status = ExitCode::SUCCESS;
@@ -157,7 +157,7 @@ pub async fn plan(PlanArgs { file, rehearse, vm, options }: &PlanArgs) -> CliRes
         status = results.exit_status();
     }
     if options.output.json {
-        print(&format!("{document}\n"))?;
+        let _ = print(&format!("{document}\n"))?;
     }
     Ok(status)
 }

@@ -87,10 +87,10 @@ pub async fn run(NotifyCommand::Test(args): NotifyCommand) -> CliResult {
     let unconfigured: Vec<_> = unconfigured.map(|report| report.host.as_str()).collect();
     let is_ok = unconfigured.is_empty() && deliveries.iter().all(|delivery| delivery.error.is_none());
     if args.options.output.json {
-        print(&format!("{}\n", json!({ "ok": is_ok, "results": deliveries, "warnings": warnings })))?;
+        let _ = print(&format!("{}\n", json!({ "ok": is_ok, "results": deliveries, "warnings": warnings })))?;
     } else {
         if !deliveries.is_empty() {
-            print(&table(&deliveries))?;
+            let _ = print(&table(&deliveries))?;
         }
         for warning in &warnings {
             write_err(&format!("warning: {warning}\n"));

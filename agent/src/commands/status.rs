@@ -23,7 +23,7 @@ pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliRe
     if !watch {
         let reply = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
         let code = exit_code(&reply);
-        print(&status_text(reply, as_json, layout))?;
+        let _ = print(&status_text(reply, as_json, layout))?;
         return Ok(code);
     }
 

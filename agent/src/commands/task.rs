@@ -248,7 +248,7 @@ async fn wait_and_finish(client: &mut Client, name: String, output: OutputFormat
 fn finish(task: proto::Task, output: OutputFormat) -> CliResult {
     let status = status_of(&task);
     if output.json {
-        print(&json::tasks(vec![task]))?;
+        let _ = print(&json::tasks(vec![task]))?;
     }
     Ok(status)
 }

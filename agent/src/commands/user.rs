@@ -31,7 +31,7 @@ use crate::output::width;
 use crate::output::wrap::fold;
 use crate::values::{duration, one_of};
 
-const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
+const MAX_TTL: Duration = Duration::from_hours(3650 * 24);
 
 #[derive(Subcommand, Debug)]
 pub enum UserCommand {

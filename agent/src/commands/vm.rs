@@ -396,7 +396,7 @@ async fn set_paused(options: &WriteOptions, names: &[String], execution: Executi
         for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
             let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
             client.set_instance_paused(request).await.map_err(CliError::Rpc)?;
-            options
+            let _ = options
                 .output
                 .print_message(&format!("{instance} {}", if paused { "is paused" } else { "was resumed" }))?;
         }

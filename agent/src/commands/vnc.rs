@@ -54,7 +54,7 @@ pub async fn vnc(args: &VncArgs) -> CliResult {
     let socket = PrivateSocket::bind(&path).map_err(failed)?;
 
     let shown = path.display().to_string();
-    args.options.output.print_result(&shown, || serde_json::json!({ "socket": shown }))?;
+    let _ = args.options.output.print_result(&shown, || serde_json::json!({ "socket": shown }))?;
     eprintln!("Open this socket with a VNC viewer. The console of {instance} is served until you press Ctrl-C.");
 
     let mut viewers = JoinSet::new();

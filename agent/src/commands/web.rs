@@ -73,7 +73,7 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
 
     let link_key = generate_password();
     let link = format!("http://{address}/#link={link_key}");
-    options.output.print_result(&link, || serde_json::json!({ "link": link }))?;
+    let _ = options.output.print_result(&link, || serde_json::json!({ "link": link }))?;
     eprintln!(
         "Open this link within 10 minutes; it is valid once. The web UI is served until you press Ctrl-C.\n\
          From another machine, forward the port first: ssh -L {}:{address} THIS-HOST",

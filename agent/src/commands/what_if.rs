@@ -119,7 +119,7 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
     if let Some(afterwards) = &afterwards {
         text += &plan::section("Afterwards:", survival::lines(afterwards));
     }
-    options.output.print_result(&fold(text.trim_end(), width::stdout()), || {
+    let _ = options.output.print_result(&fold(text.trim_end(), width::stdout()), || {
         let mut json = plan::json(&format!("predicted effect of {what}"), &outcome);
         json["survival"] = survival::json(afterwards.as_ref());
         if let Some(afterwards) = &afterwards {

@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn systemd_computes_the_next_occurrence_and_rejects_invalid_calendars() {
         let after = Duration::from_secs(1_766_372_400);
-        let day = Duration::from_secs(24 * 3600);
+        let day = Duration::from_hours(24);
         assert_eq!(next("*-*-* 03:00 UTC", after).unwrap(), Some(after + day), "the base time is excluded");
         assert_eq!(next("2020-01-01", after).unwrap(), None);
         assert!(next("every day", after).is_err());

@@ -11,6 +11,7 @@ use blixard_cluster::wal::WalError;
 use blixard_daemon::agent::{AgentError, AgentOptions, Control};
 use blixard_daemon::config::Config;
 use blixard_proto::api as proto;
+use rustix::process::{FlockType, fcntl_getlk};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -198,10 +199,15 @@ impl Agent {
 
 /// Fails if the file exists and is locked.
 fn is_free(path: &Path) -> Result<(), String> {
-    match File::open(path).map(|file| file.try_lock()) {
-        Ok(Err(TryLockError::WouldBlock)) => Err(format!("{} is locked", path.display())),
-        _ => Ok(()),
+    let Ok(file) = File::open(path) else { return Ok(()) };
+
+    // The WAL locks a whole file, and redb locks byte ranges. Neither kind of lock conflicts with the other.
+    let has_file_lock = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    let range_lock = fcntl_getlk(&file, &FlockType::WriteLock.into()).expect("an open file can be queried");
+    if has_file_lock || range_lock.is_some() {
+        return Err(format!("{} is locked", path.display()));
     }
+    Ok(())
 }
 
 impl Deref for Agent {

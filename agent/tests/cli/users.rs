@@ -233,6 +233,7 @@ async fn a_host_without_the_secret_serves_stock_clients_and_released_command_lin
 
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(alpha.run_local("cluster authority --pem").as_bytes()).unwrap()).unwrap();
+    #[expect(deprecated, reason = "the agent uses this provider")]
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.reverse();
     let stock = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions().unwrap();

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use blixard_core::state::Cluster;
+use blixard_model::format::DecodeError;
 use blixard_model::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
@@ -18,11 +19,11 @@ use super::api_certificate::is_api_name;
 use super::{Clock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, random, tls};
 
 /// Lifetime of a node certificate. It is renewed after two thirds of this time.
-pub(super) const VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
+pub(super) const VALIDITY: Duration = Duration::from_hours(90 * 24);
 /// Nominal lifetime of the CA certificate. Members pin the CA's key and rotate it only at an operator's request.
-const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const AUTHORITY_VALIDITY: Duration = Duration::from_hours(10 * 365 * 24);
 /// How far certificates are backdated, so that a host with a slow clock accepts them.
-const BACKDATED: Duration = Duration::from_secs(24 * 3600);
+const BACKDATED: Duration = Duration::from_hours(24);
 /// The purpose string from which the sealing key is derived.
 const PURPOSE: &str = "the key of the cluster's certificate authority";
 
@@ -42,7 +43,7 @@ pub enum AuthorityError {
     #[error("cannot unseal the cluster's certificate authority")]
     Unseal(#[source] SecretError),
     #[error("cannot decode the cluster's certificate authority: it was written by a newer agent")]
-    Decode(#[source] postcard::Error),
+    Decode(#[source] DecodeError),
     #[error("cannot read the key of the cluster's certificate authority")]
     ReadKey(#[source] rcgen::Error),
     #[error("cannot create the first host's identity")]
@@ -211,7 +212,7 @@ impl Authority {
             certificate: self.certificate.clone(),
             key: self.issuer.key().serialize_der(),
         };
-        secret.seal(PURPOSE, &postcard::to_stdvec(&sealed).expect("plain data always serializes"))
+        secret.seal(PURPOSE, &postcard::to_vec(&sealed).expect("plain data always serializes"))
     }
 
     /// Decrypts the output of [`Self::seal`].

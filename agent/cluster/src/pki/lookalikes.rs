@@ -66,7 +66,7 @@ fn whitespace_variants(text: &[u8]) -> Vec<Vec<u8>> {
 
 /// Converts a file that starts with a UTF-16 byte-order mark, as Windows PowerShell writes it.
 fn from_utf16(file: &[u8]) -> Option<Vec<u8>> {
-    let units = file.strip_prefix(&[0xFF, 0xFE])?.chunks_exact(2).map(|unit| u16::from_le_bytes([unit[0], unit[1]]));
+    let units = file.strip_prefix(&[0xFF, 0xFE])?.as_chunks::<2>().0.iter().map(|unit| u16::from_le_bytes(*unit));
     let text = String::from_utf16(&units.collect::<Vec<_>>()).ok()?;
     Some(text.trim_end_matches(['\r', '\n']).into())
 }

@@ -286,6 +286,10 @@ pub(super) fn roots(authorities: impl IntoIterator<Item = impl AsRef<[u8]>>) -> 
     Ok(Arc::new(roots))
 }
 
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but with AWS-LC every user compiles a large C library"
+)]
 pub(super) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: std::sync::OnceLock<Arc<CryptoProvider>> = std::sync::OnceLock::new();
     PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())).clone()

@@ -8,7 +8,7 @@ use blixard_core::schedule::JobProgress;
 use super::{Handle, now};
 
 /// It exceeds the longest timeout that an update or a migration can have.
-const RETENTION: Duration = Duration::from_secs(24 * 3600);
+const RETENTION: Duration = Duration::from_hours(24);
 
 /// The jobs by their ids, each with the time of its last progress.
 pub(super) type VolumeJobs = BTreeMap<String, (JobProgress, Instant)>;

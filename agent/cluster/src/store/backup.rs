@@ -149,7 +149,7 @@ impl Digest {
 }
 
 fn encoded(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("postcard can encode every field")
+    postcard::to_vec(value).expect("postcard can encode every field")
 }
 
 fn framed(record: &[u8]) -> Vec<u8> {

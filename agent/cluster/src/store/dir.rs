@@ -1,6 +1,6 @@
 //! File system abstraction for the store. Tests use an implementation that can lose unsynced data.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -75,11 +75,11 @@ impl StoreDir for FsStoreDir {
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
         // The whole file will be read, so read ahead rather than page by page.
         rustix::fs::fadvise(&file, 0, None, Advice::WillNeed)?;
-        backend(file).map(Some)
+        Ok(Some(FileBackend::new(file)))
     }
 
     fn create(&self, name: StoreFile) -> io::Result<FileBackend> {
-        backend(OpenOptions::new().read(true).write(true).create_new(true).open(self.path(name))?)
+        OpenOptions::new().read(true).write(true).create_new(true).open(self.path(name)).map(FileBackend::new)
     }
 
     fn rename(&self, from: StoreFile, to: StoreFile) -> io::Result<()> {
@@ -106,8 +106,4 @@ impl StoreDir for FsStoreDir {
         path.push(suffix);
         PathBuf::from(path)
     }
-}
-
-fn backend(file: File) -> io::Result<FileBackend> {
-    FileBackend::new(file).map_err(io::Error::other)
 }

@@ -10,7 +10,7 @@ use blixard_core::driver::Checkpoint;
 use blixard_core::state::Table;
 use blixard_model::NEWER_AGENT_HINT;
 use blixard_model::types::Hash;
-use redb::{ReadTransaction, ReadableTableMetadata, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::dir::{FsStoreDir, StoreDir};
@@ -180,7 +180,7 @@ impl CheckpointReader {
                 Some((begun, key)) if *begun == number => Bound::Excluded(key.as_slice()),
                 _ => Bound::Unbounded,
             };
-            for row in opened.range::<&[u8]>((from, Bound::Unbounded))? {
+            for row in opened.range((from, Bound::Unbounded))? {
                 let (key, value) = row?;
                 if chunk.size >= bytes {
                     return Ok((chunk.chunk(None), chunk.next()));
@@ -246,5 +246,5 @@ impl<H: StoreDir> Store<H> {
 }
 
 fn token(place: &RowPosition) -> Vec<u8> {
-    postcard::to_stdvec(place).expect("bytes always encode")
+    postcard::to_vec(place).expect("bytes always encode")
 }

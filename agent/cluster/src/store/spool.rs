@@ -88,7 +88,7 @@ impl<H: StoreDir> SpoolWriter<H> {
 
     fn sync(&mut self) -> io::Result<()> {
         self.unsynced = 0;
-        self.file.sync_data()
+        Ok(self.file.sync_data()?)
     }
 
     fn attempt(&mut self, write: impl FnOnce(&mut Self) -> io::Result<()>) -> Result<(), StoreError> {
@@ -147,7 +147,7 @@ impl<H: StoreDir> Records<H> {
         let path = dir.path(StoreFile::Snapshot);
         let failed = |source| StoreError::Open { path: path.clone(), source };
         let Some(file) = dir.open(StoreFile::Snapshot).map_err(failed)? else { return Ok(None) };
-        let length = file.len().map_err(failed)?;
+        let length = file.len().map_err(|error| failed(error.into()))?;
         let mut records = Self { dir: dir.clone(), file, at: 0, length };
         let head = records.bytes(MAGIC.len() + size_of_val(&FORMAT)).map_err(failed)?;
         let version = head.as_deref().and_then(|head| head.strip_prefix(MAGIC)).ok_or_else(|| damaged(dir))?;

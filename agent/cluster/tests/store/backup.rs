@@ -86,7 +86,7 @@ fn a_newer_backup_is_distinguished_from_a_foreign_file() {
     let refused = read(&newer).unwrap_err();
     assert!(matches!(refused, BackupError::OtherFormat { version: 2 }), "{refused}");
     assert!(refused.to_string().contains(NEWER_AGENT_HINT), "{refused}");
-    let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
+    let unknown_table = postcard::to_vec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
     let refused = read(&[&chunks[0][..], &record(&unknown_table)].concat()).unwrap_err();
     assert!(
         matches!(refused, BackupError::Newer { .. }) && refused.to_string().contains(NEWER_AGENT_HINT),

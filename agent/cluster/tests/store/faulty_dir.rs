@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use blixard_cluster::store::{StoreDir, StoreFile};
 use blixard_testkit::faulty_disk::{FaultyDisk, SECTOR};
 use blixard_testkit::random::Random;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 #[derive(Default, Debug)]
 struct Image {
@@ -172,11 +172,11 @@ impl std::fmt::Debug for FaultyStoreFile {
 }
 
 impl StorageBackend for FaultyStoreFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.image().live.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let image = self.image();
         let from = usize::try_from(offset).unwrap();
         let bytes = image.live.get(from..from + out.len());
@@ -184,7 +184,7 @@ impl StorageBackend for FaultyStoreFile {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut image = self.image();
         let len = usize::try_from(len).unwrap();
         let spent = self.power.count_write();
@@ -193,10 +193,10 @@ impl StorageBackend for FaultyStoreFile {
             image.unsynced.push(Change::Length(len));
             image.live.resize(len, 0);
         }
-        spent
+        Ok(spent?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.power.count_write()?;
         let image = &mut *self.image();
         image.durable.clone_from(&image.live);
@@ -204,7 +204,7 @@ impl StorageBackend for FaultyStoreFile {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut image = self.image();
         let from = usize::try_from(offset).unwrap();
         let spent = self.power.count_write();
@@ -213,6 +213,6 @@ impl StorageBackend for FaultyStoreFile {
         let data = if is_full { &data[..data.len() / 2] } else { data };
         image.unsynced.push(Change::Bytes(from, data.to_vec()));
         image.live[from..from + data.len()].copy_from_slice(data);
-        spent
+        Ok(spent?)
     }
 }

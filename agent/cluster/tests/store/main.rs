@@ -255,7 +255,7 @@ fn an_incomplete_or_undecodable_snapshot_is_rejected() {
     assert!(matches!(incoming.put(&rest), Err(ChunkError::Incomplete { total: 200, .. })));
     let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(&to.path()), reader.checkpoint().clone()).unwrap();
     assert!(matches!(incoming.put(b"\xff\xff"), Err(ChunkError::Unreadable)));
-    let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], None::<u64>)).unwrap();
+    let unknown_table = postcard::to_vec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], None::<u64>)).unwrap();
     let newer = incoming.put(&unknown_table).unwrap_err();
     assert!(matches!(newer, ChunkError::Unreadable) && newer.to_string().contains(NEWER_AGENT_HINT), "{newer}");
 }

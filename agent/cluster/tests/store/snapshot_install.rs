@@ -125,7 +125,7 @@ fn a_snapshot_from_a_newer_agent_is_reported_as_newer_not_corrupt() {
     other_format[version] += 1;
     let told = refusal(&other_format);
     assert!(told.contains("format 2") && told.contains(NEWER_AGENT_HINT), "{told}");
-    let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
+    let unknown_table = postcard::to_vec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
     let told = refusal(&[intact, record(&unknown_table)].concat());
     assert!(told.contains(NEWER_AGENT_HINT), "{told}");
 }

@@ -168,13 +168,13 @@ fn the_code_and_the_encoding_of_each_refusal_are_stable() {
 
 #[test]
 fn every_refusal_has_a_sample() {
-    let index = |refusal| postcard::from_bytes::<u32>(&postcard::to_extend(&refusal, Vec::new()).unwrap()).unwrap();
+    let index = |refusal| postcard::from_bytes::<u32>(&postcard::to_vec(&refusal).unwrap()).unwrap();
     let indexes: Vec<_> = samples().into_iter().map(index).collect();
     let count = u32::try_from(indexes.len()).unwrap();
     assert_eq!(indexes, (0..count).collect::<Vec<_>>());
     // A known variant would decode, or fail for lack of fields.
-    let next = postcard::from_bytes::<Refusal>(&postcard::to_extend(&count, Vec::new()).unwrap());
-    assert_eq!(next, Err(postcard::Error::SerdeDeCustom), "the last variant has no sample");
+    let next = postcard::from_bytes::<Refusal>(&postcard::to_vec(&count).unwrap());
+    assert!(matches!(next, Err(postcard::DeserializerError::Custom(_))), "the last variant has no sample");
 }
 
 #[test]

@@ -26,7 +26,7 @@ const GOLDEN: &str = include_str!("golden/7-values.txt");
 /// Returns one golden line per sample. Asserts that there is a sample of each variant, in order, and that it decodes.
 fn lines<T: Serialize + DeserializeOwned + PartialEq + Debug>(word: &str, samples: &[T]) -> Vec<String> {
     let next = postcard::from_bytes::<T>(&[u8::try_from(samples.len()).unwrap()]);
-    assert_eq!(next, Err(postcard::Error::SerdeDeCustom), "the last {word} has no sample");
+    assert!(matches!(next, Err(postcard::DeserializerError::Custom(_))), "the last {word} has no sample");
     let line = |(index, sample): (u8, &T)| {
         let bytes = format::encode_row(sample);
         assert_eq!((bytes[0], format::decode_row::<T>(&bytes).as_ref()), (index, Ok(sample)));

@@ -108,7 +108,7 @@ fn golden_file_covers_every_level_1_command() {
     // If this agent supports a later level, the next variant may belong to that level.
     if Level::NEWEST == Level::OLDEST {
         let next = postcard::from_bytes::<Command>(&[last + 1]);
-        assert_eq!(next, Err(postcard::Error::SerdeDeCustom), "there is another command");
+        assert!(matches!(next, Err(postcard::DeserializerError::Custom(_))), "there is another command");
     }
 }
 

@@ -29,5 +29,5 @@ fn only_data_of_the_new_level_has_its_marker() {
     assert_eq!(marked.map(|row| (row.table, &*row.key)).collect::<Vec<_>>(), [(Table::Vms, &b"new"[..])]);
     assert!(rows.iter().any(|row| row.table == Table::Greetings));
     let read = State::from_rows(rows.iter().map(|row| (row.table, &row.key, row.value.as_ref().unwrap()))).unwrap();
-    assert!(read == state);
+    assert_eq!(read, state);
 }

@@ -91,7 +91,7 @@ impl Cluster {
     }
 
     fn record_value(&mut self, case: &str, value: &(impl serde::Serialize + std::fmt::Debug), rows: &[RowChange]) {
-        let encoded = postcard::to_extend(value, Vec::new()).expect("a stored value is plain data");
+        let encoded = postcard::to_vec(value).expect("a stored value is plain data");
         assert!(is_stored(&encoded, rows), "{case}: no row has {value:?}");
         self.texts.push((case.to_owned(), format!("{value:?}")));
     }

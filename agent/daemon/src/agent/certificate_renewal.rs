@@ -222,7 +222,7 @@ impl Renewer {
     }
 
     fn persist(&self, identity: &NodeIdentity) -> io::Result<()> {
-        let bytes = postcard::to_stdvec(identity).expect("an identity is always serializable");
+        let bytes = postcard::to_vec(identity).expect("an identity is always serializable");
         durable::replace(&self.dir.join(FILE), &bytes)
     }
 }

@@ -19,7 +19,7 @@ use super::message::{AlertStatus, Item, Message};
 use super::{Notifier, delivery};
 use crate::config::Config;
 
-const REPEAT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const REPEAT_INTERVAL: Duration = Duration::from_hours(6);
 /// A failure of an agent that has run for this long is a new incident.
 pub const RECOVERY_TIME: Duration = Duration::from_secs(300);
 

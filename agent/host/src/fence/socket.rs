@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use blixard_model::fence::{FenceReply, FenceRequest};
+use blixard_model::format::DecodeError;
 use blixard_model::types::BootTime;
 use blixard_sys::ignore_missing;
 use rustix::buffer::spare_capacity;
@@ -39,7 +40,7 @@ pub enum FenceClientError {
     #[error("no response from this host's fence\nhint: see `journalctl -u blixard-fence`")]
     NoResponse { source: io::Error },
     #[error("cannot decode the fence's response (version mismatch)\nhint: drain this host and reboot it")]
-    Decode { source: postcard::Error },
+    Decode { source: DecodeError },
 }
 
 /// Sends a request to this host's fence and waits for the reply: at most two seconds, except for `Request::End`.
@@ -49,7 +50,7 @@ pub enum FenceClientError {
 pub fn send_request(path: &Path, request: &FenceRequest) -> Result<FenceReply, FenceClientError> {
     let unreachable = |source: Errno| FenceClientError::Connect { path: path.to_owned(), source: source.into() };
     let no_response = |source: Errno| FenceClientError::NoResponse { source: source.into() };
-    let packet = postcard::to_stdvec(request).map_err(|source| FenceClientError::Decode { source })?;
+    let packet = postcard::to_vec(request).expect("a fence request is always serializable");
     let socket = socket(SocketFlags::CLOEXEC).map_err(unreachable)?;
     set_socket_timeout(&socket, Timeout::Send, Some(RESPONSE_TIMEOUT)).map_err(unreachable)?;
     let timeout = (*request != FenceRequest::End).then_some(RESPONSE_TIMEOUT);
@@ -140,7 +141,7 @@ impl Client {
 
     /// Sends the reply, ignoring errors: a lost reply is the client's problem.
     pub fn reply(self, reply: &FenceReply) {
-        let packet = postcard::to_stdvec(reply).expect("a fence reply is always serializable");
+        let packet = postcard::to_vec(reply).expect("a fence reply is always serializable");
         let _ = send(&self.socket, &packet, SendFlags::NOSIGNAL);
     }
 }

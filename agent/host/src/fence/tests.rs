@@ -423,7 +423,7 @@ fn the_socket_is_accessible_only_to_its_owner() {
 fn a_connection_serves_one_request() {
     let fence = RunningFence::start();
     let caller = connect_client(&fence.path());
-    let status = postcard::to_stdvec(&FenceRequest::Status).unwrap();
+    let status = postcard::to_vec(&FenceRequest::Status).unwrap();
     send(&caller, &status, SendFlags::NOSIGNAL).unwrap();
     assert!(receive(&caller).is_ok_and(|packet| !packet.is_empty()));
     // Sending a second request may or may not succeed, but it gets no reply.

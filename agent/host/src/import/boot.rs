@@ -113,7 +113,7 @@ impl Layout {
 
 fn has_boot_code(mbr: &[u8]) -> bool {
     if CHAIN_LOADERS.iter().any(|code| mbr.starts_with(code)) {
-        return slice(mbr, 446, 64).chunks_exact(16).any(|entry| entry[0] == 0x80);
+        return slice(mbr, 446, 64).as_chunks::<16>().0.iter().any(|entry| entry[0] == 0x80);
     }
     has(mbr, 510, b"\x55\xaa") && slice(mbr, 0, BOOT_CODE_BYTES).iter().any(|byte| *byte != 0)
 }

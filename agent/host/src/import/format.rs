@@ -156,7 +156,7 @@ fn is_tar(head: &[u8]) -> bool {
 fn is_text(head: &[u8]) -> bool {
     let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace() && *byte != 0x1b;
     if let Some(utf16) = head.strip_prefix(b"\xff\xfe") {
-        return utf16.chunks_exact(2).all(|unit| unit[1] == 0 && !is_control(&unit[0]));
+        return utf16.as_chunks::<2>().0.iter().all(|unit| unit[1] == 0 && !is_control(&unit[0]));
     }
     // The head may end inside a character.
     let is_utf8 = str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none());

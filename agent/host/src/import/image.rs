@@ -129,7 +129,7 @@ fn qcow2_end(image: &File) -> io::Result<u64> {
     let offset_bits = 62 - (cluster_bits - 8);
     let l1 = read_at(image, be(&header, 40, 8), index((be(&header, 36, 4) * 8).min(32 << 20)))?;
     let mut end = 0;
-    for l2_at in l1.chunks_exact(8).map(|entry| be(entry, 0, 8) & OFFSET_MASK).filter(|at| *at != 0) {
+    for l2_at in l1.as_chunks::<8>().0.iter().map(|entry| be(entry, 0, 8) & OFFSET_MASK).filter(|at| *at != 0) {
         end = end.max(l2_at + (1 << cluster_bits));
         let l2 = read_at(image, l2_at, 1 << cluster_bits)?;
         for entry in l2.chunks_exact(entry_bytes).map(|entry| be(entry, 0, 8)).filter(|entry| entry & COMPRESSED != 0) {

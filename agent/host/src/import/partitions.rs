@@ -65,11 +65,11 @@ pub fn read(read_at: ReadAt<'_>, disk_bytes: u64) -> Result<Table, SourceError> 
 
 /// Returns the type and the range of each used entry, or nothing if `sector` is not a partition table.
 fn mbr_entries(sector: &[u8]) -> Vec<(u64, Partition)> {
-    let entries = slice(sector, 446, 64).chunks_exact(16);
+    let entries = slice(sector, 446, 64).as_chunks::<16>().0.iter();
     if !has(sector, 510, b"\x55\xaa") || entries.clone().any(|entry| !matches!(entry[0], 0 | 0x80)) {
         return Vec::new();
     }
-    let parse = |(entry, number)| {
+    let parse = |(entry, number): (&[u8; 16], usize)| {
         (le(entry, 4, 1), Partition { number, from: le(entry, 8, 4) * SECTOR, bytes: le(entry, 12, 4) * SECTOR })
     };
     entries.zip(1..).map(parse).filter(|(_, partition)| partition.bytes > 0).collect()

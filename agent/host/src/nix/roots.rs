@@ -14,7 +14,7 @@ use crate::files::names_in;
 /// The subdirectory with the previous targets of roots.
 pub const EARLIER: &str = "earlier";
 /// How long a previous target is retained, so that a failed update can roll back without a substituter.
-const EARLIER_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+const EARLIER_RETENTION: Duration = Duration::from_hours(24);
 
 /// The extension of the sibling directory with temporary roots.
 const INCOMING: &str = "incoming";

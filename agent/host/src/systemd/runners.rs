@@ -308,7 +308,7 @@ mod tests {
             Ok(Vec::new())
         }
         fn is_collecting(&self) -> bool {
-            let left = self.polls_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            let left = self.polls_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             self.is_collecting.store(left.is_ok(), Ordering::Relaxed);
             left.is_ok()
         }

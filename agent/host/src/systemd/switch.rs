@@ -23,7 +23,7 @@ use crate::runner::live_update::{self, NeedsRestart, Switch};
 use crate::shell::quoted;
 
 /// Timeout for a switch, which includes stopping and starting the guest's services.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const SWITCH_TIMEOUT: Duration = Duration::from_mins(10);
 /// The exit status of `switch-to-configuration` if the new system requires a reboot.
 const NEEDS_REBOOT: i32 = 100;
 

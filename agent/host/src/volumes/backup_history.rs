@@ -290,7 +290,7 @@ fn millis(duration: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    const DAY: Duration = Duration::from_secs(24 * 3600);
+    const DAY: Duration = Duration::from_hours(24);
 
     fn day(number: u64) -> Timestamp {
         Timestamp(number * millis(DAY))

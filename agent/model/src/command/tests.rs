@@ -26,7 +26,7 @@ fn an_entry_from_a_newer_agent_is_reported_as_newer() {
     newer[0] = u8::try_from(Level::NEWEST.0 + 1).unwrap();
     assert!(Entry::decode(&newer).unwrap_err().to_string().contains("newer agent"));
     let raise = Entry { command: Command::RaiseLevel { level: Level(u64::MAX) }, ..entry() };
-    let marked_as_old = [&[1][..], &postcard::to_stdvec(&raise).unwrap()].concat();
+    let marked_as_old = [&[1][..], &postcard::to_vec(&raise).unwrap()].concat();
     assert!(matches!(Entry::decode(&marked_as_old), Err(Unreadable::Newer(Level(u64::MAX)))));
     let mut longer = entry().encode();
     longer.push(0);

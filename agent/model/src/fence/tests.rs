@@ -477,7 +477,7 @@ fn a_status_with_the_maximum_of_instances_fits_in_a_packet() {
         assert_eq!(host.call(0, &allow(number)), FenceReply::Done);
     }
     assert_eq!(host.call(0, &allow(MAX_ALLOWED)), refused(FenceRefusal::Full));
-    let packet = postcard::to_stdvec(&host.call(0, &FenceRequest::Status)).unwrap();
+    let packet = postcard::to_vec(&host.call(0, &FenceRequest::Status)).unwrap();
     assert!(packet.len() < 128 * 1024, "{}", packet.len());
 }
 
@@ -487,7 +487,7 @@ fn the_encoding_of_requests_and_replies_is_stable() {
     let epoch = NodeEpoch(2);
     let instance = web();
     let generation = Generation(3);
-    let bytes = |request: &FenceRequest| postcard::to_stdvec(request).unwrap();
+    let bytes = |request: &FenceRequest| postcard::to_vec(request).unwrap();
     assert_eq!(bytes(&FenceRequest::Status), [0]);
     let arm = bytes(&FenceRequest::Arm { nonce: FIRST, epoch, terms: FAST });
     assert_eq!(arm, [&[1][..], &[1; 16], &[2, 0x88, 0x27, 0xe8, 0x07, 0xb8, 0x17, 0xa8, 0x46]].concat());
@@ -499,7 +499,7 @@ fn the_encoding_of_requests_and_replies_is_stable() {
     assert_eq!(bytes(&FenceRequest::End), [6]);
     assert_eq!(bytes(&FenceRequest::Level), [7]);
     assert_eq!(bytes(&FenceRequest::CanReset), [8]);
-    let reply = |reply: &FenceReply| postcard::to_stdvec(reply).unwrap();
+    let reply = |reply: &FenceReply| postcard::to_vec(reply).unwrap();
     assert_eq!(reply(&FenceReply::Done), [0]);
     assert_eq!(reply(&Host::placed().call(0, &FenceRequest::Status))[..7], [1, 3, 1, 0x88, 0x27, 0xe8, 0x07]);
     assert_eq!(reply(&refused(FenceRefusal::NotArmed)), [2, 0]);

@@ -38,7 +38,7 @@ fn read(bytes: &[u8]) -> Extended {
 #[test]
 fn a_value_that_an_older_level_can_express_has_that_levels_bytes() {
     let bytes = encode_row(&old());
-    assert_eq!(bytes, postcard::to_stdvec(&old()).unwrap());
+    assert_eq!(bytes, postcard::to_vec(&old()).unwrap());
     assert_eq!(encode_row(&extended(None, 0)), bytes);
     assert_eq!(read(&bytes), extended(None, 0));
     assert_eq!(level_of(&extended(None, 0)), Level(1));
@@ -81,7 +81,7 @@ fn corrupt_bytes_are_reported_as_damaged() {
 #[test]
 fn no_encoded_integer_starts_like_a_level_marker() {
     for number in (0..100_000_u64).chain([u64::MAX, 1 << 62]) {
-        assert_eq!(split(&postcard::to_stdvec(&number).unwrap()).0, Level::OLDEST, "{number}");
+        assert_eq!(split(&postcard::to_vec(&number).unwrap()).0, Level::OLDEST, "{number}");
     }
 }
 
@@ -95,7 +95,7 @@ fn human_readable_formats_include_the_fields_of_all_levels() {
 
 #[test]
 fn versioned_fields_cannot_be_encoded_outside_this_module() {
-    assert!(postcard::to_stdvec(&extended(None, 0)).is_err());
+    assert!(postcard::to_vec(&extended(None, 0)).is_err());
 }
 
 #[test]

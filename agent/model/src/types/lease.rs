@@ -390,7 +390,7 @@ mod tests {
         let json = serde_json::to_string(&own).unwrap();
         assert_eq!(serde_json::from_str::<LeaseTerms>(&json).unwrap(), own);
         assert_eq!(serde_json::from_str::<LeaseTerms>(r#""fast""#).unwrap(), LeaseTerms::FAST);
-        let row = postcard::to_stdvec(&own).unwrap();
+        let row = postcard::to_vec(&own).unwrap();
         assert_eq!(postcard::from_bytes::<LeaseTerms>(&row).unwrap(), own);
     }
 }

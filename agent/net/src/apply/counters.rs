@@ -21,7 +21,7 @@ use crate::plan::services::COUNTER_PREFIX;
 /// A client sends this many SYNs within three seconds. Fewer may be ordinary losses.
 const MIN_ATTEMPTS: u64 = 3;
 /// How long an overflow is reported after its last packet.
-const OVERFLOW_MEMORY: Duration = Duration::from_secs(5 * 60);
+const OVERFLOW_MEMORY: Duration = Duration::from_mins(5);
 
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Readings {

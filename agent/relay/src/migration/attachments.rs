@@ -82,6 +82,6 @@ mod tests {
         let files = Attachments::read(&RunDir::new(directory.path()), &"db-0".parse().unwrap(), directory.path());
         // A released relay ignores the seventh file, which is missing here.
         let released = b"\x07\x01\x01a\x01\x01b\x01\x01c\x01\x01d\x01\x01e\x01\x01f\x00\x02\x01\x01g\x01\x01h";
-        assert_eq!(postcard::to_stdvec(&files.unwrap()).unwrap(), released);
+        assert_eq!(postcard::to_vec(&files.unwrap()).unwrap(), released);
     }
 }

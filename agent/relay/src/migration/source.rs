@@ -225,7 +225,7 @@ impl Migrator {
         let attachments = Attachments::read(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
         let (own, target) = link.clocks;
         let paused_at = target.after(own.until(ended_at).saturating_sub(info.downtime()));
-        link.channel.send(&Message::End(paused_at), &postcard::to_stdvec(&attachments).map_err(failed)?);
+        link.channel.send(&Message::End(paused_at), &postcard::to_vec(&attachments).map_err(failed)?);
         Ok(())
     }
 

@@ -32,7 +32,7 @@ pub fn hello(cluster: &Cluster) -> Hello {
 }
 
 pub fn frame(header: &impl Serialize, payload: &[u8]) -> Vec<u8> {
-    let header = postcard::to_stdvec(header).unwrap();
+    let header = postcard::to_vec(header).unwrap();
     let [header_bytes, payload_bytes] = [&header, payload].map(|part| u32::try_from(part.len()).unwrap().to_be_bytes());
     [&header_bytes[..], &payload_bytes, &header, payload].concat()
 }

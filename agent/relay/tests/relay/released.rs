@@ -75,7 +75,7 @@ fn the_messages_about_volumes_keep_their_released_bytes() {
 #[test]
 fn the_durability_of_a_copy_keeps_its_released_bytes() {
     let payloads = [Durability::Crashed, Durability::Synced(300), Durability::Closed];
-    assert_eq!(payloads.map(|payload| postcard::to_stdvec(&payload).unwrap()), [&[0][..], &[1, 0xac, 2], &[2]]);
+    assert_eq!(payloads.map(|payload| postcard::to_vec(&payload).unwrap()), [&[0][..], &[1, 0xac, 2], &[2]]);
 }
 
 #[test]

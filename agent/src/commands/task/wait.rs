@@ -140,7 +140,7 @@ async fn follow(client: &mut Client, mut name: String, mut retries: u32, on_outp
     let task = wait_for(client, &name, Until::Finished).await?;
     match streamed {
         Streamed::Unsupported => {
-            output::print_finished_journal(client, &task).await?;
+            let _ = output::print_finished_journal(client, &task).await?;
             eprintln!("warning: the output of {name} is from the journal and may be incomplete: an agent is too old");
         }
         // A task without an exit status may never have started, so its missing recording is not an error.

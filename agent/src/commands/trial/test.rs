@@ -123,7 +123,7 @@ pub async fn boot_backups(requests: Vec<Request>, options: &WriteOptions) -> Cli
     let results = run(jobs, options).await?;
     let passed = results.0.iter().filter(|finished| finished.verdict() == Verdict::Passed).count();
     let summary = format!("{passed} of {} backups have passed", results.0.len());
-    options.output.print_result(&summary, || json!({ "tests": results.json() }))?;
+    let _ = options.output.print_result(&summary, || json!({ "tests": results.json() }))?;
     Ok(results.exit_status())
 }
 

@@ -37,7 +37,7 @@ pub async fn reach(ReachArgs { from, to, traffic, options }: ReachArgs) -> CliRe
         text.extend(steps.iter().map(|step| wrap(step, 2, width::stdout())));
     }
     let json = || json!({ "verdict": verdict, "paths": paths, "warnings": warnings });
-    options.output.print_result(&with_warnings(text, &warnings), json)?;
+    let _ = options.output.print_result(&with_warnings(text, &warnings), json)?;
     Ok(if verdict == Verdict::Allowed.to_string() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

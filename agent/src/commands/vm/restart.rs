@@ -73,7 +73,7 @@ async fn restart_named(mut client: Client, args: &RestartArgs, name: &String, al
             return args.options.output.print_message(&format!("{instance} is being restarted"));
         }
 
-        wait_for_restart(client.clone(), args, instance, begun.generation).await?;
+        let _ = wait_for_restart(client.clone(), args, instance, begun.generation).await?;
         // A cluster that checks the disruption budget delays the next restart itself, so no pause is needed here.
         is_paced = begun.budgeted && !args.force;
     }

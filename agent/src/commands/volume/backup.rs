@@ -133,7 +133,7 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
     } else {
         "`blixard volume jobs` shows the progress".to_owned()
     };
-    output.print_result(
+    let _ = output.print_result(
         &sentence,
         || json!({ "backups": made, "failed": failed, "jobs": jobs.iter().map(job_json).collect::<Vec<_>>() }),
     )?;
@@ -156,7 +156,7 @@ pub async fn print_listing(place: &Place, requests: Vec<Request>, field: &str, o
     let listed: Vec<_> = jobs.into_iter().flat_map(|job| job.backups).collect();
     if is_complete || !listed.is_empty() {
         let table = volumes::backups(&listed, current_style());
-        options
+        let _ = options
             .output
             .print_result(table.trim_end(), || json!({ field: listed.iter().map(backup_json).collect::<Vec<_>>() }))?;
     }

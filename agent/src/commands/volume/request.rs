@@ -279,7 +279,7 @@ impl Place {
         let jobs = self.run(requests, wait, options, report).await?;
         if output.json && !(has_failed && jobs.len() == 1) {
             let message = jobs.iter().map(|job| job.message.as_str()).collect::<Vec<_>>().join("\n");
-            output.print_result(
+            let _ = output.print_result(
                 "",
                 || serde_json::json!({ "message": message, "jobs": jobs.iter().map(job_json).collect::<Vec<_>>() }),
             )?;

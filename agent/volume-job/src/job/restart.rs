@@ -20,7 +20,7 @@ use blixard_sys::ErrorText;
 use super::{Job, JobError, Outcome, POLL_INTERVAL};
 
 /// Timeout for the restart to reach the instance. A guest may take an hour to stop, and replicas restart in turn.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+const RESTART_TIMEOUT: Duration = Duration::from_hours(4);
 /// How long a job waits for the guest to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 

@@ -9,7 +9,7 @@ use blixard_host::volumes::progress::{Progress, Step};
 use super::POLL_INTERVAL;
 
 /// How long an unattended job waits. It is longer than a large first backup or prune, and ends before the next night's.
-pub const LOCK_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+pub const LOCK_TIMEOUT: Duration = Duration::from_hours(12);
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 

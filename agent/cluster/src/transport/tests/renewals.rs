@@ -12,8 +12,8 @@ use super::rig::*;
 use crate::pki::{Authority, Clock, ExpectedPeer, Issued, NodeIdentity, member_client};
 use crate::transport::*;
 
-const LATER: Clock = Clock { ahead: Duration::from_secs(80 * 24 * 3600) };
-const LAST: Clock = Clock { ahead: Duration::from_secs(100 * 24 * 3600) };
+const LATER: Clock = Clock { ahead: Duration::from_hours(80 * 24) };
+const LAST: Clock = Clock { ahead: Duration::from_hours(100 * 24) };
 
 /// Returns `identity` as renewed near the end of its first certificate's lifetime.
 fn renewed(authority: &Authority, identity: &NodeIdentity) -> NodeIdentity {

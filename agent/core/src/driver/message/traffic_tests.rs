@@ -89,8 +89,8 @@ impl Group {
     /// Ticks until a connected server is the leader.
     fn leader(&mut self) -> usize {
         for _ in 0..1000 {
-            for at in 0..3 {
-                self.nodes[at].tick();
+            for node in &mut self.nodes {
+                node.tick();
             }
             self.settle();
             let leads = |at: &usize| self.nodes[*at].raft.state == StateRole::Leader && self.isolated != Some(*at);

@@ -3,7 +3,6 @@
 use blixard_model::command::InstancePhase;
 use blixard_model::manifest::MAX_VMS;
 use blixard_model::migration::Report;
-use proptest::prelude::*;
 
 use super::*;
 

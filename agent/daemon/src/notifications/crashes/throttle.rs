@@ -9,7 +9,7 @@ use super::{Crash, Key};
 
 /// The least time between two messages about one subject grows by `FACTOR` with each, from the first value to the second.
 const MIN_INTERVAL: Duration = Duration::from_secs(60);
-const MAX_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const MAX_INTERVAL: Duration = Duration::from_hours(6);
 const FACTOR: u32 = 4;
 
 struct LastMessage {

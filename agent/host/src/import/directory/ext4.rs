@@ -94,7 +94,7 @@ impl<'a> Ext4<'a> {
     fn add_extents(&self, node: &[u8], extents: &mut Vec<Extent>) -> io::Result<()> {
         /// A longer extent is allocated but unwritten, and reads as zeros.
         const MAX_WRITTEN_BLOCKS: u64 = 1 << 15;
-        for entry in node.chunks_exact(12).skip(1).take(index(le(node, 2, 2))) {
+        for entry in node.as_chunks::<12>().0.iter().skip(1).take(index(le(node, 2, 2))) {
             if le(node, 6, 2) > 0 {
                 self.add_extents(&read(self.image, le(entry, 4, 6) * BLOCK_BYTES, BLOCK_BYTES)?, extents)?;
             } else if le(entry, 4, 2) <= MAX_WRITTEN_BLOCKS {
@@ -163,7 +163,7 @@ impl<'a> Ext4<'a> {
 
 /// Converts an ACL from the form of `getxattr` to that of ext4, in which only named users and groups have an id.
 pub fn stored_acl(acl: &[u8]) -> Vec<u8> {
-    let entries = slice(acl, 4, usize::MAX).chunks_exact(8);
+    let entries = slice(acl, 4, usize::MAX).as_chunks::<8>().0.iter();
     let stored = entries.flat_map(|entry| if matches!(le(entry, 0, 2), 2 | 8) { entry } else { &entry[..4] });
     [1, 0, 0, 0].iter().chain(stored).copied().collect()
 }

@@ -11,7 +11,7 @@ use blixard_model::types::BootTime;
 use super::Policy;
 
 /// How long an attempt is reported after its last packet, unless the VM stops.
-const MEMORY: Duration = Duration::from_secs(5 * 60);
+const MEMORY: Duration = Duration::from_mins(5);
 
 /// Returns the name of the sets that record `forgery`, without the IP version.
 pub(crate) const fn set_name(forgery: Forgery) -> &'static str {
