@@ -184,12 +184,12 @@ impl Host {
 impl Credentials {
     /// Writes PEM files for members at `ip`. They also cover 127.0.0.1, the source address of peer connections.
     fn write(dir: &Path, ip: IpAddr) -> Self {
-        let authority_key = KeyPair::generate().expect("a key");
+        let authority_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let mut authority = CertificateParams::default();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = authority.self_signed(&authority_key).expect("a certificate");
         let issuer = Issuer::new(authority, authority_key);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let mut leaf = CertificateParams::new([ip.to_string(), "127.0.0.1".to_owned()]).expect("addresses");
         leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let leaf = leaf.signed_by(&key, &issuer).expect("a certificate");

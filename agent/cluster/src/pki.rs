@@ -77,13 +77,18 @@ impl fmt::Debug for NodeKey {
     }
 }
 
+/// Generates an ECDSA P-256 key. rcgen's default algorithm differs between its releases.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 impl NodeKey {
     /// Generates an ECDSA P-256 key.
     ///
     /// # Errors
     /// `MakeKey`.
     pub fn generate() -> Result<Self, IdentityError> {
-        KeyPair::generate().map(Self).map_err(IdentityError::MakeKey)
+        generate_key().map(Self).map_err(IdentityError::MakeKey)
     }
 
     /// Serialises the key for storage.

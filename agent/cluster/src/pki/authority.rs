@@ -16,7 +16,9 @@ use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKey
 use serde::{Deserialize, Serialize};
 
 use super::api_certificate::is_api_name;
-use super::{Clock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, random, tls};
+use super::{
+    Clock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, generate_key, random, tls,
+};
 
 /// Lifetime of a node certificate. It is renewed after two thirds of this time.
 pub(super) const VALIDITY: Duration = Duration::from_hours(90 * 24);
@@ -94,7 +96,7 @@ impl Authority {
     /// `Create`.
     pub fn create(cluster: ClusterId) -> Result<Self, AuthorityError> {
         let failed = |source| AuthorityError::Create { cluster, source };
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = generate_key().map_err(failed)?;
         let mut params = params(&format!("Blixard cluster {cluster}"), Clock::default(), AUTHORITY_VALIDITY);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_missing_or_unusable_key_file_is_reported_with_path_and_hint() {
-        let p256 = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let p256 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let public = format!("-----BEGIN PUBLIC KEY-----\n{PUBLIC}\n-----END PUBLIC KEY-----\n");
         let long = [vec![b'\n'; limits::KEY_FILE.max], PEM.as_bytes().to_vec()].concat();
         for content in [&b""[..], b"secret", &[0xff; 9], &PEM.as_bytes()[..60], p256.as_bytes(), public.as_bytes()] {

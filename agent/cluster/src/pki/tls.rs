@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_model::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
-use rcgen::KeyPair;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
@@ -15,7 +14,7 @@ use x509_parser::extensions::{GeneralName, KeyUsage};
 
 use super::user_port::API_NAME;
 use super::verify::{ClientVerifier, ServerVerifier, check_chain};
-use super::{Clock, NodeIdentity, authority};
+use super::{Clock, NodeIdentity, authority, generate_key};
 
 /// An error while building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
@@ -160,7 +159,7 @@ fn anonymous_client(verifier: ServerVerifier) -> ClientConfig {
 /// # Errors
 /// `Temporary`.
 pub fn self_signed_server() -> Result<ServerTls, TlsError> {
-    let key = KeyPair::generate().map_err(TlsError::Temporary)?;
+    let key = generate_key().map_err(TlsError::Temporary)?;
     let certificate = authority::params("Blixard node", Clock::default(), authority::VALIDITY)
         .self_signed(&key)
         .map_err(TlsError::Temporary)?;

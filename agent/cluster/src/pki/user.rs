@@ -12,13 +12,13 @@ use blixard_model::manifest::strip_bom;
 use blixard_model::types::{Hash, TrustAnchor, UserName};
 use blixard_sys::input;
 use data_encoding::BASE32_NOPAD;
-use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
+use rcgen::ExtendedKeyUsagePurpose;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::verify::ServerVerifier;
-use super::{Clock, authority, random, tls};
+use super::{Clock, authority, generate_key, random, tls};
 
 /// Prefix of the line in the identity file that names the cluster and its CA.
 const CLUSTER: &str = "Cluster:";
@@ -48,7 +48,7 @@ impl UserSecrets {
     /// # Errors
     /// `Make`.
     pub fn generate(name: &UserName, cluster: TrustAnchor, validity: Duration) -> Result<Self, UserError> {
-        let key = KeyPair::generate().map_err(UserError::Make)?;
+        let key = generate_key().map_err(UserError::Make)?;
         let mut params = authority::params(&format!("Blixard user {name}"), Clock::default(), validity);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.self_signed(&key).map_err(UserError::Make)?;
