@@ -57,6 +57,12 @@ pub enum OperationError {
     Running { instance: InstanceId, state: String },
     #[error("{} is a link to a file that the VM user cannot read\nhint: remove the link, or chown its target", .0.display())]
     ForeignLink(PathBuf),
+    #[error(
+        "the volume {} has been replaced by a link that leads to no image\nhint: remove the link, and put the volume back \
+         or restore it",
+        .0.display()
+    )]
+    ReplacedByLink(PathBuf),
     #[error(transparent)]
     Link(#[from] crate::confinement::links::LinkError),
     #[error(

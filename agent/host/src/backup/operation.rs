@@ -92,7 +92,8 @@ impl Operation<'_> {
         let note = self.update_note(|_| {})?;
         let directory = self.volumes.path(&self.instance.to_string());
         // Such a link may have replaced a volume, which must not be left out. The VM user matters only in other directories.
-        if let Some(link) = self.volumes.link_policy(self.instance, 0).untrusted_in_directory().into_iter().next() {
+        let policy = self.volumes.link_policy(self.instance, 0);
+        if let Some(link) = policy.untrusted_in_directory().into_iter().next() {
             return Err(LinkError::Untrusted(link).into());
         }
 
@@ -104,6 +105,12 @@ impl Operation<'_> {
         let Some(ids) = ids_of(&images, &note) else {
             return Err(OperationError::NoVolumes(directory));
         };
+
+        // Other links are harmless to follow, but one that leads to no image would also leave a volume out.
+        let absent = note.volumes.keys().filter(|image| !images.contains(*image) && !excluded.contains(image));
+        if let Some(link) = absent.map(|image| directory.join(image)).find(|path| policy.is_stray(path)) {
+            return Err(OperationError::ReplacedByLink(link));
+        }
         let mut warnings = left_out::warnings(&directory, &note, &images, excluded);
 
         let files = open_images(self.volumes, self.instance, &images, self.guest)?;

@@ -123,10 +123,19 @@ impl LinkPolicy {
         links.into_iter().filter(|link| !self.is_trusted(link)).map(UntrustedLink).collect()
     }
 
+    /// Returns whether `path` is a link that neither root nor the runner's script has made.
+    pub fn is_stray(&self, path: &Path) -> bool {
+        !self.is_of_runner(path) && fs::symlink_metadata(path).is_ok_and(|file| file.is_symlink() && file.uid() != 0)
+    }
+
+    fn is_of_runner(&self, path: &Path) -> bool {
+        path.file_name().is_some_and(|name| self.paths.links.contains(Path::new(name)))
+    }
+
     /// Returns whether the launcher or the runner makes this link at each start. An old one is neither followed nor refused.
     pub(super) fn will_be_replaced(&self, path: &Path) -> bool {
-        let is_of_runner = path.file_name().is_some_and(|name| self.paths.links.contains(Path::new(name)));
-        fd_link::is_link(path) || (is_of_runner && fs::symlink_metadata(path).is_ok_and(|link| link.uid() != 0))
+        fd_link::is_link(path)
+            || (self.is_of_runner(path) && fs::symlink_metadata(path).is_ok_and(|link| link.uid() != 0))
     }
 
     /// Returns the links directly in the working directory, apart from those that will be replaced.

@@ -1,7 +1,7 @@
 //! Which files are a VM's disks, and whose permissions apply to them.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
 
 use blixard_host::account::AccountIds;
 use blixard_host::backup::error::OperationError;
@@ -41,4 +41,31 @@ fn as_root_a_linked_image_is_read_with_the_permissions_of_the_vm_user() {
     host.back_up_to(&mut host.store(), 0).unwrap();
     set_mode(&elsewhere, 0o700);
     assert!(matches!(host.back_up_to(&mut host.store(), 0), Err(OperationError::ForeignLink(_))));
+}
+
+#[test]
+fn as_root_a_volume_that_a_hypervisor_has_replaced_by_a_link_fails_the_backup() {
+    for (target, hint) in [
+        ("/srv/other.img", "chown -h root"),
+        ("/proc/self/fd/0", "put the volume back"),
+        ("/proc/self/fd/999", "put the volume back"),
+        ("nothing.img", "put the volume back"),
+        (".", "put the volume back"),
+    ] {
+        let (_dir, host) = new_host();
+        host.write("data.img", "monday");
+        host.write("logs.img", "monday");
+        let whole = host.back_up("monday", 1);
+        fs::remove_file(host.path("logs.img")).unwrap();
+        symlink(target, host.path("logs.img")).unwrap();
+        lchown(host.path("logs.img"), Some(990), None).unwrap();
+
+        let error = host.back_up_to(&mut host.store(), 1).map(|made| made.warnings).expect_err(target).to_string();
+        assert!(error.contains("logs.img") && error.contains(hint), "{target}: {error}");
+        assert_eq!(host.names(&host.store()), [whole]);
+
+        fs::remove_file(host.path("logs.img")).unwrap();
+        let warnings = host.back_up_to(&mut host.store(), 1).unwrap().warnings;
+        assert!(warnings.iter().any(|warning| warning.contains("it is missing")), "{warnings:?}");
+    }
 }

@@ -82,7 +82,9 @@ impl Job {
             // A stopped VM may have run and stopped again.
             JobError::Operation(OperationError::Changed) => return true,
             // Such a link also fails each start, so the VM is in a crash loop and would never settle.
-            JobError::Operation(OperationError::Link(_) | OperationError::ForeignLink(_)) => return false,
+            JobError::Operation(
+                OperationError::Link(_) | OperationError::ForeignLink(_) | OperationError::ReplacedByLink(_),
+            ) => return false,
             _ => {}
         }
 
