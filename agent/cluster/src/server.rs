@@ -93,7 +93,11 @@ pub struct ServerParts {
     /// How long all agents must support a newer feature level before it is raised, unless a command needs it sooner.
     pub level_raise_delay_ticks: u64,
     pub prefetcher: Prefetcher,
+    pub awaits_route: AwaitsRoute,
 }
+
+/// Tells whether a provider may still route a floating address to an emptied node. Only the hosts' reports show that.
+pub type AwaitsRoute = Box<dyn Fn(&Handle, NodeId) -> bool + Send + Sync>;
 
 /// Inputs shared by the server and worker event loops.
 pub struct CommonParts {
@@ -202,6 +206,7 @@ struct Server {
     reads: reads::Reads,
     lead: leader::LeaderState,
     prefetcher: Prefetcher,
+    awaits_route: AwaitsRoute,
     levels: feature_level::LevelTracker,
     followers: followers::Followers,
     liveness: Liveness,
@@ -249,6 +254,7 @@ impl Server {
             reads: reads::Reads::default(),
             lead: leader::LeaderState::new(parts.consistency_check_ticks),
             prefetcher: parts.prefetcher,
+            awaits_route: parts.awaits_route,
             levels: feature_level::LevelTracker::new(0),
             followers: followers::Followers::default(),
             liveness: Liveness::default(),

@@ -308,6 +308,10 @@ async fn remove(args: &RemoveArgs) -> CliResult {
             ));
         }
 
+        if let Some(error) = drain::failed_route(name, status, "the removal will continue") {
+            return WaitState::Failed(error);
+        }
+
         let copies: Vec<_> = drain::copies_on(name, status).map(|instance| instance.name.as_str()).collect();
         WaitState::Pending(match remaining_workloads(member, status) {
             Some(remaining) => remaining,

@@ -208,6 +208,10 @@ impl Server {
         }
 
         for node in removable {
+            // A host forwards what its provider still delivers, but only for as long as it is a member.
+            if (self.awaits_route)(&self.handle, node) {
+                continue;
+            }
             tracing::info!(%node, "deleting the record of a removed host");
             self.propose_decision(Command::ForgetNode { node });
         }

@@ -57,8 +57,10 @@ pub use volumes::volumes;
 const MAX_NAMED_NODES: usize = 10;
 
 /// Returns the status without the instances, which are paged separately.
-pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
-    let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, raft_status, *id, member)).collect();
+pub fn overview(state: &State, raft_status: &RaftStatus, routes: &provider_routes::Reported) -> proto::StatusReply {
+    let mut nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, raft_status, *id, member)).collect();
+    provider_routes::show(state, routes, &mut nodes);
+
     let problems = problems(state, raft_status, &nodes);
     let clock = server::now().into();
     let (rollouts, rollout_problems) = rollouts::rollouts(state, clock);
@@ -73,6 +75,7 @@ pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
         shutdown: shutdown::phase(state).map(|phase| phase.to_string()).unwrap_or_default(),
         ..proto::StatusReply::default()
     };
+    provider_routes::explain_reboot(&mut reply);
     reply.add_problems(problems.into_iter().chain(rollout_problems).chain(service_problems));
     reply
 }

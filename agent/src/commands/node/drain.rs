@@ -105,7 +105,10 @@ async fn wait_until_drained(client: Client, args: &DrainArgs, plan: &Confirmed) 
     };
 
     let watched = watch_with_meter(
-        |status| failed_route(name, status).map_or_else(|| drain_progress(name, status), WaitState::Failed),
+        |status| match failed_route(name, status, "repeat the drain") {
+            Some(error) => WaitState::Failed(error),
+            None => drain_progress(name, status),
+        },
         measure,
         client,
         options.path(),
@@ -211,16 +214,16 @@ fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
     remaining_workloads(member, status).map_or(WaitState::Done, WaitState::Pending)
 }
 
-/// Returns the error of a drain that has only routes left to wait for, of which a provider has refused one.
+/// Returns the error of a drain or removal that has only routes left to wait for, of which a provider has refused one.
 ///
 /// The drain of a shutdown waits for a retry instead, because its failure would only end the traffic sooner.
-fn failed_route(name: &NodeName, status: &proto::StatusReply) -> Option<String> {
+pub(super) fn failed_route(name: &NodeName, status: &proto::StatusReply, next_step: &str) -> Option<String> {
     let member = status.nodes.iter().find(|member| member.name == name.as_str())?;
     let failed = member.awaited_routes.iter().find(|route| route.has_failed)?;
     (member.held as usize == member.awaited_routes.len()).then(|| {
         format!(
             "{name} may still receive the traffic of a floating address: {}\n\
-             hint: keep {name} running; fix the cause, and repeat the drain",
+             hint: keep {name} running; fix the cause, and {next_step}",
             failed.reason
         )
     })
@@ -326,7 +329,8 @@ mod tests {
             let nodes = vec![proto::Node { name: name.to_string(), held, awaited_routes, ..<_>::default() }];
             proto::StatusReply { nodes, ..<_>::default() }
         };
-        let fails = [(1, false), (2, true), (1, true)].map(|(held, failed)| failed_route(&name, &status(held, failed)));
+        let fails =
+            [(1, false), (2, true), (1, true)].map(|(held, failed)| failed_route(&name, &status(held, failed), ""));
         assert_eq!(fails.map(|error| error.is_some()), [false, false, true]);
         let waiting = status(1, false);
         let text = "alpha still has 0 instances and 0 tasks; no route";

@@ -1,10 +1,10 @@
-"""The guides' Caddy and provider recipe, with clients that never retry, through updates, drains and a rolling reboot."""
+"""The guides' Caddy and provider recipe, with clients that never retry, through updates, drains, reboots and a removal."""
 
 import base64
 import re
 import socket
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -53,9 +53,11 @@ class Robot(BaseHTTPRequestHandler):
         return self.respond(200)
 
     def respond(self, code):
-        self.send_response(code)
-        self.end_headers()
-        self.wfile.write(json.dumps({"failover": {"active_server_ip": Robot.active}}).encode())
+        # A holder abandons its call when the address is assigned again, as it is when only two servers remain.
+        with suppress(ConnectionError):
+            self.send_response(code)
+            self.end_headers()
+            self.wfile.write(json.dumps({"failover": {"active_server_ip": Robot.active}}).encode())
 
     def log_message(self, *_):
         pass
@@ -66,18 +68,22 @@ def wait_until_settled():
              and not seen["reboots"] and [vm["state"] for vm in seen["vms"]] == ["running"] * 7)
 
 
+def wait_for_removal():
+    wait_for("the removal", lambda: status(alpha)["nodes"], lambda nodes: len(nodes) == 2, timeout=2 * MAX_WAIT)
+
+
 def update(*names):
     wanted["vms"] |= {name: vms[name].new_version() for name in names}
     apply(alpha, wanted)
 
 
 @contextmanager
-def without_losses():
+def without_losses(wait=wait_until_settled):
     clients = [Client(address, 80, 0.05) for address in (FLOATING, PUBLIC)]
     for client in clients:
         client.start()
     yield
-    wait_until_settled()
+    wait()
     for client in clients:
         client.end()
     print(f"    {[(client.succeeded, len(client.lost)) for client in clients]} succeeded and lost", flush=True)
@@ -198,6 +204,18 @@ with subtest("a rolling reboot behind a slow provider loses no request"), withou
     for thread in threads:
         thread.join()
     wait_for_cluster(hosts)
+
+with subtest("a host is removed only once its provider has switched"), without_losses(wait_for_removal):
+    Robot.seconds = 3
+    if routed_host() is alpha:
+        alpha.succeed("blixard node drain alpha --yes", "blixard node uncordon alpha", timeout=2 * MAX_WAIT)
+    wait_until_settled()
+    Robot.is_locked, host = True, routed_host()
+    error = alpha.fail(f"blixard node remove {host.name} --yes 2>&1", timeout=2 * MAX_WAIT)
+    assert f"cannot get {PUBLIC} from its provider" in error, error
+    assert f"keep {host.name} running" in str(status(alpha)["problems"])
+    Robot.is_locked = False
+assert routed_host() is not host
 
 for holder in holders:
     holder.check()

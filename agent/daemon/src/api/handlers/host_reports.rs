@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use blixard_cluster::server::Handle;
 use blixard_core::schedule::JobProgress;
 use blixard_model::limits;
-use blixard_model::types::{InstanceId, NodeName, Timestamp};
+use blixard_model::types::{InstanceId, NodeId, NodeName, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, VolumeOperation};
@@ -252,6 +253,12 @@ impl Service {
         self.record_jobs(&host, &report);
         store(&self.host_reports, host, report);
         Ok(())
+    }
+
+    /// Returns whether a provider may still route a floating address to `node`, which is being emptied.
+    pub(crate) fn awaits_route(&self, handle: &Handle, node: NodeId) -> bool {
+        let reported = provider_routes(&self.host_reports.borrow());
+        handle.read(|state, _| !provider_routes::awaited_by(state, &reported, node).is_empty()).unwrap_or(true)
     }
 
     /// Returns what the relay of `host` is doing. A host knows its own report even without a server.

@@ -26,11 +26,8 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
     let reports = &api.host_reports;
     let relays = host_reports::relays(&reports.borrow());
     let routes = host_reports::provider_routes(&reports.borrow());
-    let first = handle.read(|state, raft_status| {
-        let mut reply = view::overview(state, raft_status);
-        view::provider_routes::show(state, &routes, &mut reply);
-        (reply, timed_page(state, &relays, None))
-    });
+    let first = handle
+        .read(|state, raft_status| (view::overview(state, raft_status, &routes), timed_page(state, &relays, None)));
     let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;
 
     show_lost_quorum(handle, &mut reply);

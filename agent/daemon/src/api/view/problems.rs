@@ -57,23 +57,34 @@ fn servers(state: &State, raft_status: &RaftStatus) -> Servers {
 fn pending_transitions(state: &State, node: &proto::Node) -> impl Iterator<Item = Problem> {
     let name = &node.name;
     let problem = |code, what, hint| Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint);
-    let removal = node.leaving.then(|| {
-        let copied = awaited_copies(state, NodeId(node.id))
-            .find_map(|id| state.previous_standby(id).and(Some((id, state.standby(id)?.node))));
-        let hint = match copied.map(|(id, next)| (id, state.name_of(next))) {
-            Some((id, next)) => format!(
-                "wait for the copy of {id} on {next}, or run `blixard node cordon {next}` to proceed without it"
-            ),
-            None => format!("wait for its VMs to move; `blixard node show {name}` lists them"),
-        };
-        problem(ProblemCode::HostRemovalPending, "is being removed", hint)
-    });
+    let removal =
+        node.leaving.then(|| problem(ProblemCode::HostRemovalPending, "is being removed", removal_hint(state, node)));
     let reboot = maintenance::pending_reboot(state, NodeId(node.id));
     let registration = node.worker.is_none().then(|| {
         let hint = format!("if this persists, see `journalctl -u blixard` on {name}");
         problem(ProblemCode::HostUnregistered, "has not registered yet", hint)
     });
     [removal, reboot, registration].into_iter().flatten()
+}
+
+/// Returns what the removal of `node` waits for.
+fn removal_hint(state: &State, node: &proto::Node) -> String {
+    let name = &node.name;
+    for id in awaited_copies(state, NodeId(node.id)) {
+        if state.previous_standby(id).is_some()
+            && let Some(standby) = state.standby(id)
+        {
+            let next = state.name_of(standby.node);
+            return format!(
+                "wait for the copy of {id} on {next}, or run `blixard node cordon {next}` to proceed without it"
+            );
+        }
+    }
+
+    match node.awaited_routes.first() {
+        Some(route) => format!("keep {name} running, because {}", route.reason),
+        None => format!("wait for its VMs to move; `blixard node show {name}` lists them"),
+    }
 }
 
 /// Returns a problem for each server that is reachable but not following the leader.

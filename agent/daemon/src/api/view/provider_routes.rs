@@ -17,23 +17,32 @@ use blixard_proto::api::{self as proto, AwaitedRoute};
 /// The routes in the current report of each host.
 pub type Reported = BTreeMap<String, Vec<proto::ProviderRoute>>;
 
-/// Adds the awaited routes to the hosts that are being drained, and to the rolling reboot that waits for one of them.
-pub fn show(state: &State, reported: &Reported, reply: &mut proto::StatusReply) {
-    if state.shutdown().is_some() {
-        return;
-    }
-
-    for node in reply.nodes.iter_mut().filter(|node| node.alive && state.is_evacuating(NodeId(node.id))) {
-        let own = addresses_of(&node.name, state, reported).into_iter();
-        node.awaited_routes = own.filter_map(|address| awaited(state, reported, NodeId(node.id), address)).collect();
+/// Adds the awaited routes to the hosts that are being drained or removed.
+pub fn show(state: &State, reported: &Reported, nodes: &mut [proto::Node]) {
+    for node in nodes {
+        node.awaited_routes = awaited_by(state, reported, NodeId(node.id));
         node.held += super::count(node.awaited_routes.len());
-
-        if let Some(reboots) = reply.reboots.as_mut().filter(|all| all.now == node.name && all.reason.is_empty())
-            && let Some(route) = node.awaited_routes.first()
-        {
-            reboots.reason.clone_from(&route.reason);
-        }
     }
+}
+
+/// Names the route that a rolling reboot waits for, unless it has another reason.
+pub fn explain_reboot(reply: &mut proto::StatusReply) {
+    if let Some(reboots) = reply.reboots.as_mut().filter(|all| all.reason.is_empty())
+        && let Some(node) = reply.nodes.iter().find(|node| node.name == reboots.now)
+        && let Some(route) = node.awaited_routes.first()
+    {
+        reboots.reason.clone_from(&route.reason);
+    }
+}
+
+/// Returns the routes that the drain or removal of `node` waits for.
+pub fn awaited_by(state: &State, reported: &Reported, node: NodeId) -> Vec<AwaitedRoute> {
+    if state.shutdown().is_some() || !state.is_alive(node) || !state.is_evacuating(node) {
+        return Vec::new();
+    }
+
+    let own = addresses_of(&state.name_of(node), state, reported);
+    own.into_iter().filter_map(|address| awaited(state, reported, node, address)).collect()
 }
 
 /// Returns the addresses that `host` can get from a provider. A server that has just started must assume that of all.
@@ -201,12 +210,11 @@ mod tests {
         let own = proto::ProviderRoute { address: ADDRESS.to_string(), ..<_>::default() };
         let mut reported = Reported::from([("node1".to_owned(), vec![own])]);
         reported.extend(of_second.map(|routes| ("node2".to_owned(), routes)));
-        let node = proto::Node { id: 1, name: "node1".to_owned(), alive: true, ..<_>::default() };
-        let mut reply = proto::StatusReply { nodes: vec![node], ..<_>::default() };
+        let mut nodes = [proto::Node { id: 1, ..<_>::default() }];
 
-        show(state, &reported, &mut reply);
-        assert_eq!(reply.nodes[0].held as usize, reply.nodes[0].awaited_routes.len());
-        reply.nodes[0].awaited_routes.iter().map(|route| route.has_failed).collect()
+        show(state, &reported, &mut nodes);
+        assert_eq!(nodes[0].held as usize, nodes[0].awaited_routes.len());
+        nodes[0].awaited_routes.iter().map(|route| route.has_failed).collect()
     }
 
     #[test]
@@ -239,6 +247,22 @@ mod tests {
         apply(&mut state, Command::SetNodeAlive { node: NodeId(2), alive: false });
         assert_eq!(failures(&state, None), [true]);
         apply(&mut state, Command::BeginShutdown { timeout_seconds: 60 });
+        assert!(failures(&state, None).is_empty());
+    }
+
+    #[test]
+    fn a_removal_waits_for_a_route_only_while_the_host_is_reachable() {
+        let mut state = draining();
+        add_host(&mut state, 2);
+        apply(
+            &mut state,
+            Command::SetAvailability { node: NodeId(1), availability: Availability::Active, abandon_volumes: false },
+        );
+        assert!(failures(&state, None).is_empty());
+
+        apply(&mut state, Command::RemoveNode { node: NodeId(1), dead: false, abandon_volumes: false });
+        assert_eq!(failures(&state, None), [false]);
+        apply(&mut state, Command::SetNodeAlive { node: NodeId(1), alive: false });
         assert!(failures(&state, None).is_empty());
     }
 }
