@@ -1,4 +1,4 @@
-# The names and addresses of private networks, as agent/core/src/types/network.rs derives them.
+# The names and addresses of private networks, as agent/model/src/types/network.rs derives them.
 { lib }:
 let
   prefix = "bx-";

@@ -8,6 +8,7 @@ let
   inherit (import ./shared-storage.nix { inherit lib; }) relocate withSharedStorage;
   virtiofsd = import ../lib/virtiofsd.nix { inherit lib; };
   badVersions = import ../lib/bad-versions.nix { inherit lib; };
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
   pciAddress = import ../lib/pci-address.nix { inherit lib; };
 
   persistent = vm: microvm: map (relocate microvm.hostName vm) vm.persistentVolumes;
@@ -120,6 +121,40 @@ let
       };
     };
 
+  # By this list, the host notices an update that leaves data behind. A guest without the guest module gets one only if it has data
+  # to lose, because the list changes the runner that it had in 0.4.0.
+  withDataDirectories =
+    vm: microvm:
+    let
+      guest = vm.evaluated.config;
+      inherit (import ./persistence.nix { inherit lib; } guest) fileSystemOf persists;
+      keepsData =
+        vm.persistentVolumes != [ ]
+        || lib.any (share: !share.readOnly && !isInStore share.source) microvm.shares;
+      # When DynamicUser changes, systemd itself moves the directory within its file system, and leaves a link.
+      withoutPrivate =
+        path:
+        let
+          public = lib.replaceStrings [ "/var/lib/private/" ] [ "/var/lib/" ] path;
+          isSame =
+            (fileSystemOf public).mountPoint == (fileSystemOf path).mountPoint
+            && persists public == persists path;
+        in
+        if isSame then public else path;
+      entry = directory: {
+        inherit (directory) configured unit;
+        path = withoutPrivate directory.path;
+        persistent = persists directory.path;
+      };
+    in
+    optionalAttrs (guest.blixard ? ready || keepsData && vm.dataDirectories != [ ]) {
+      binScripts = microvm.binScripts // {
+        blixard-data-directories = lib.concatLines (
+          map (directory: "#: directory ${builtins.toJSON (entry directory)}") vm.dataDirectories
+        );
+      };
+    };
+
   # Firecracker's default cache type ignores the guest's flush requests. microvm.nix has no option for it, and extraConfig replaces
   # the whole list of drives, so the list is repeated here.
   withFirecrackerFlush =
@@ -189,6 +224,7 @@ lib.foldl' (microvm: step: microvm // step vm microvm) vm.evaluated.config.micro
   withScratchVolumes
   withSharedStorage
   withVolumeList
+  withDataDirectories
   withFirecrackerFlush
   withFirecrackerKeyboard
   withFirecrackerOddVcpus

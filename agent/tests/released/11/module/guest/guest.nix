@@ -44,7 +44,7 @@ in
       defaultText = lib.literalMD "`\"exec:blixard-ready\"`, if the VM's host can log in as root on port 22";
       description = ''
         Default for the VM's `ready` option. {command}`blixard-ready` passes once `default.target` is reached, unless a unit that the
-        target depends on has failed or is in a crash loop.
+        target depends on has failed, is in a crash loop or has yet to start.
       '';
     };
     ignoredUnits = lib.mkOption {
@@ -54,7 +54,7 @@ in
         "smartd.service"
         "acme-*.service"
       ];
-      description = "Units whose failure affects neither readiness nor updates: full names, or shell patterns.";
+      description = "Units whose failure affects neither readiness nor updates: full names, or shell patterns. An update that breaks one of them still succeeds.";
     };
   };
 

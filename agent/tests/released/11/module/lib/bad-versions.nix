@@ -24,13 +24,13 @@ let
       }
     ];
     firecracker = [
-      # https://github.com/firecracker-microvm/firecracker/pull/6100
+      # https://github.com/firecracker-microvm/firecracker/pull/6100 is not known to be in any release of 1.16.
       {
         since = "1.16.0";
-        until = "1.16.2";
+        until = "1.17.0";
         applies = microvm.vsock.cid != null;
         effect = "accepts no vsock connection after a pause, such as for a backup, so logins and checks over vsock fail until the VM restarts";
-        instead = "1.15, or one after 1.16.1";
+        instead = "1.15, or 1.17 or newer";
       }
     ];
   };

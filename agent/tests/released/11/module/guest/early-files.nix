@@ -43,6 +43,12 @@ let
     "agenix-install-secrets.service"
     "sops-install-secrets.service"
   ];
+  # These run before the mounts, and may read a secret.
+  userServices = [
+    "sops-install-secrets-for-users.service"
+    "systemd-sysusers.service"
+    "userborn.service"
+  ];
 in
 {
   config = lib.mkMerge [
@@ -56,15 +62,26 @@ in
       '';
     })
     (lib.mkIf (credentials != { }) {
-      systemd.services.blixard-credentials.before = decryptingServices ++ [
-        "sops-install-secrets-for-users.service"
-        "systemd-sysusers.service"
-        "userborn.service"
-      ];
+      systemd.services.blixard-credentials.before = decryptingServices ++ userServices;
     })
     (lib.mkIf (savedFiles != [ ]) {
       # This service waits for all mounts, so they use the files of the first restore.
       systemd.services.blixard-saved-files.after = decryptingServices;
+    })
+    # nixos-init runs no activation script at boot. The service of the credentials is early enough without one.
+    (lib.mkIf (savedFiles != [ ] && config.system.nixos-init.enable or false) {
+      systemd.services.blixard-early-files = {
+        description = "Saved files that the guest needs before its mounts";
+        wantedBy = [ "sysinit.target" ];
+        before = decryptingServices ++ userServices ++ [ "local-fs-pre.target" ];
+        # A live update must not restore older files, also if it adds this unit.
+        restartIfChanged = false;
+        unitConfig.ConditionPathExists = "!/run/blixard-files";
+        unitConfig.DefaultDependencies = false;
+        serviceConfig.Type = "oneshot";
+        serviceConfig.RemainAfterExit = true;
+        script = restoreSavedFiles;
+      };
     })
   ];
 }
