@@ -96,16 +96,11 @@ in
       services.resolved = {
         # It would bypass a local resolver.
         enable = lib.mkIf (!networking.resolvconf.useLocalResolver) (lib.mkOverride priority true);
-      }
-      // lib.mapAttrs (_: lib.mkIf movesStub) (
-        if options.services.resolved ? settings then
-          {
-            settings.Resolve.DNSStubListener = lib.mkDefault false;
-            settings.Resolve.DNSStubListenerExtra = [ "127.0.0.1:${stubPort}" ];
-          }
-        else
-          { extraConfig = "DNSStubListener=no\nDNSStubListenerExtra=127.0.0.1:${stubPort}"; }
-      );
+        settings.Resolve = lib.mkIf movesStub {
+          DNSStubListener = lib.mkDefault false;
+          DNSStubListenerExtra = [ "127.0.0.1:${stubPort}" ];
+        };
+      };
 
       # dhcpcd reaches it only through polkit.
       security.polkit.enable = lib.mkIf (config.services.resolved.enable && usesDhcpcd) (

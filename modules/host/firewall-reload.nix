@@ -17,7 +17,6 @@ let
 
   # Without the rest of NixOS, there is no firewall to examine.
   isNixos = options ? boot;
-  backend = firewall.backend or (if networking.nftables.enable then "nftables" else "iptables");
 
   tunnel = "blixard0";
   tcpPorts = lib.intersectLists firewall.allowedTCPPorts [
@@ -46,7 +45,7 @@ let
 in
 {
   config = lib.optionalAttrs isNixos (
-    lib.mkIf (cfg.enable && backend == "iptables") {
+    lib.mkIf (cfg.enable && firewall.backend == "iptables") {
       # A stop runs these commands too. The chain is then unused or missing.
       networking.firewall.extraStopCommands = lib.concatLines (
         map (command: "${command} 2> /dev/null || true") commands

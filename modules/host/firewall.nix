@@ -16,8 +16,7 @@ let
 
   bridges = lib.unique cfg.firewall.bridges;
   forEachBridge = rule: lib.concatLines (map rule bridges);
-  backend =
-    firewall.backend or (if config.networking.nftables.enable then "nftables" else "iptables");
+  inherit (firewall) backend;
   inherit (cfg.rendered) needs;
   loadsBrNetfilter =
     lib.elem "br_netfilter" (config.boot.kernelModules ++ config.boot.initrd.kernelModules)

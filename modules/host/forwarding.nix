@@ -35,7 +35,7 @@ let
       } for a moment.
       Set networking.nftables.flushRuleset = false.
     ''
-    ++ optional (forwards && firewall.enable && firewall.backend or null == "firewalld") ''
+    ++ optional (forwards && firewall.enable && firewall.backend == "firewalld") ''
       firewalld would block ${users}.
       Set networking.firewall.backend to "nftables" or "iptables".
     ''

@@ -30,7 +30,7 @@ let
 
   # Without the rest of NixOS, there is no firewall to examine.
   isNixos = options ? boot;
-  backend = firewall.backend or (if networking.nftables.enable then "nftables" else "iptables");
+  inherit (firewall) backend;
   mayBeOpen = import ../lib/may-be-open.nix { inherit lib; } firewall port;
   isAlone = lib.length cfg.settings.cluster.servers == 1 && cfg.settings.node.address == null;
   hostAddresses = import ../lib/host-addresses.nix { inherit lib; } config;
