@@ -236,6 +236,8 @@ in
           RemainAfterExit = true;
           ExecStop = "${blixard} going-down --config /etc/blixard/config.toml --timeout ${toString cfg.drainSeconds}s";
           TimeoutStopSec = cfg.drainSeconds + 30;
+          # A soft reboot keeps /run, so the drain removes the files that mark this boot.
+          ReadWritePaths = [ "-/run/blixard" ];
           CapabilityBoundingSet = "";
           PrivateDevices = true;
           SystemCallFilter = [
