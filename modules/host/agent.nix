@@ -244,6 +244,10 @@ in
         the ZFS cache (ARC) has no limit. It can use memory that is allocated to VMs, which stalls the host.
         Limit the cache so that Blixard can account for it. For 4 GiB, set boot.kernelParams = [ "zfs.zfs_arc_max=4294967296" ];
       ''
+      ++ warn (!(config.nix.daemon.enable or true)) ''
+        the Nix daemon is disabled. The agent cannot write to the store itself, so it cannot check or fetch the runners of VMs.
+        Set nix.daemon.enable = true.
+      ''
       ++ warn ((config.services.watchdogd.enable or false) && settings.fence.watchdog != "none") ''
         services.watchdogd may have ${settings.fence.watchdog} open, and only one program can open it. In that case no VM on this host fails over automatically.
         Disable services.watchdogd, or set settings.fence.watchdog to another device.
