@@ -10,7 +10,7 @@
     config = {
       # Enables `blixard ssh` and the default readiness check.
       imports = [ blixard.nixosModules.guest ];
-      system.stateVersion = "26.05";
+      system.stateVersion = "26.11";
       # With its host's Nix store, a change copies only what has changed, instead of a new image of about 200 MB to each host.
       # But the guest can then read that whole store, with the configuration of the host and of every other VM.
       # microvm.shares = [ { source = "/nix/store"; mountPoint = "/nix/.ro-store"; tag = "store"; proto = "virtiofs"; } ];
