@@ -2,7 +2,7 @@
 
 import json
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from findings import Findings
@@ -15,6 +15,7 @@ LOCAL_DISK = re.compile(r"/dev/(sd|hd|vd|xvd|nvme|mmcblk|pmem|sr|cciss)")
 RAID_LEVEL = re.compile(r"raid(0|1|4|5|6|10)")
 # The device-mapper targets that NixOS's initrd has with the output of nixos-generate-config.
 PLAIN_TARGETS = {"linear", "striped", "snapshot", "snapshot-origin"}
+DEVICE_TIMEOUT = "x-systemd.device-timeout="
 
 
 @dataclass
@@ -37,7 +38,7 @@ class BlockLayers:
         except ValueError:
             self.findings.stop("lsblk does not list its block devices", "any settings for LUKS, LVM and remote disks")
             return mounts
-        kept = [mount for mount in mounts if self._account_for_mount(mount)]
+        kept = [self._awaiting_passphrase(mount) for mount in mounts if self._account_for_mount(mount)]
         for device in self.devices:
             if device["fstype"] == "zfs_member" and device["label"] in pools:
                 self._visit(device["kname"], f"the pool {device['label']}")
@@ -55,8 +56,8 @@ class BlockLayers:
                 self.findings.warn(f"the deployment does not keep this line of mdadm.conf: {line}")
             else:
                 lines.append(line)
-        # mdmonitor.service fails if it has lost its only recipient.
-        if "PROGRAM" in self.sections["mdadm"] and not any(line.startswith(("MAILADDR", "PROGRAM")) for line in lines):
+        # mdmonitor.service fails without a recipient, and NixOS warns about that.
+        if not any(line.startswith(("MAILADDR", "PROGRAM")) for line in lines):
             lines.append("MAILADDR root")
         # The names of arrays depend on the host name, which site.nix may change.
         if not any(line.upper().startswith("HOMEHOST") for line in lines):
@@ -81,6 +82,20 @@ class BlockLayers:
                 return False
             self._visit(device["kname"], mount.title)
         return True
+
+    def _awaiting_passphrase(self, mount: Mount) -> Mount:
+        """The scripted initrd waits for a passphrase indefinitely, but systemd gives up on the device after 90 seconds."""
+        is_early = mount.point == "/" or "x-initrd.mount" in mount.options
+        has_timeout = any(option.startswith(DEVICE_TIMEOUT) for option in mount.options)
+        if not self.sections["scripted-initrd"] or not is_early or mount.is_bind or has_timeout:
+            return mount
+        if not any(self._is_encrypted(device["kname"]) for device in self._devices_of(mount)):
+            return mount
+        return replace(mount, options=[*mount.options, f"{DEVICE_TIMEOUT}infinity"])
+
+    def _is_encrypted(self, node: str | None) -> bool:
+        rows = (device for device in self.devices if device["kname"] == node)
+        return any(device["type"] == "crypt" or self._is_encrypted(device["parent"]) for device in rows)
 
     def _devices_of(self, mount: Mount) -> list[Device]:
         """Includes the other members of a Btrfs, which have the same UUID."""

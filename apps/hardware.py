@@ -4,19 +4,26 @@ import textwrap
 
 from block_layers import BlockLayers
 from findings import Findings
-from host_keys import host_key_settings
+from host_keys import essential_keys, host_key_settings
 from kernel_settings import kernel_settings
 from mounts import check_persistence, mount_settings, parse_fstab
 from nix_syntax import Settings, to_nix
 from resolvers import search_domains
 from zfs_pools import declared_pools, pool_settings
 
+SCRIPTED_INITRD = ("it boots with the scripted initrd, which systemd replaces; if it runs commands of its own there, or is "
+                   'unlocked remotely, follow "Leave the scripted initrd" in Blixard\'s docs/reference/survey.md')
+# The generator of NixOS 22.11 and earlier sets this option, which no longer exists.
+REMOVED_OPTION = "hardware.video.hidpi.enable"
+
 
 def hardware_settings(sections: dict[str, str], findings: Findings) -> Settings:
     if sections["changed-since-boot"]:
         findings.warn("its mounts or kernel parameters have changed since it booted; compare with /run/booted-system")
+    if sections["scripted-initrd"]:
+        findings.warn(SCRIPTED_INITRD)
     mounts = parse_fstab(sections["fstab"], findings)
-    check_persistence(mounts, sections["mount-units"].splitlines(), sections["ssh-host-keys"].splitlines(), findings)
+    check_persistence(mounts, sections["mount-units"].splitlines(), essential_keys(sections), findings)
     layers = BlockLayers(sections, findings)
     kept = layers.account_for(mounts, declared_pools(sections, mounts))
     settings = mount_settings(kept, findings) | layers.settings | pool_settings(sections, mounts, findings)
@@ -29,7 +36,8 @@ def hardware_settings(sections: dict[str, str], findings: Findings) -> Settings:
 
 def hardware_module(name: str, detected: str, settings: Settings, gaps: list[str]) -> str:
     """`detected` is the module from nixos-generate-config. Each gap becomes an assertion that fails."""
-    code = "\n".join(line for line in detected.splitlines() if line.strip() and not line.startswith("#"))
+    code = "\n".join(line for line in detected.splitlines()
+                     if line.strip() and not line.startswith("#") and REMOVED_OPTION not in line)
     return "\n".join([
         f"# What `nix run .#survey` has found on {name}. You can edit this file.",
         "{ lib, ... }:",

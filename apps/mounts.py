@@ -96,6 +96,8 @@ def _mount_of(path: str, mounts: list[Mount]) -> Mount:
 def _unsupported(mount: Mount) -> str | None:
     if mount.type not in KNOWN_TYPES:
         return f"has the type {mount.type}"
+    if mount.device == "/dev/root":
+        return "is on /dev/root, a name that only the scripted initrd creates"
     if mount.type in NETWORK_TYPES and "x-initrd.mount" in mount.options:
         return "uses the network in the initrd"
     if any(re.match(r"pass(word)?2?=.|user(name)?=.*%.", option) for option in mount.options):

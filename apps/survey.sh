@@ -41,6 +41,9 @@ section zfs-encryption; [ ! -e /dev/zfs ] || zfs list -H -o encryptionroot | sor
 
 section kernel-params; contents $system/kernel-params
 section initrd-secrets; grep -ls 'mkdir -p .*/[.]initrd-secrets/' $system/append-initrd-secrets || true
+section extra-initrds; grep -ls org.nixos.extra-initrd $system/boot.json || true
+# After a systemd initrd, init is systemd itself.
+section scripted-initrd; [ ! -e $system/initrd ] || [ "$(head -c 2 $system/init)" != '#!' ] || echo yes
 section external-drivers; grep -ls O /sys/class/net/*/device/driver/module/taint | cut -d / -f 5
 section changed-since-boot
 for name in etc/fstab kernel-params; do

@@ -16,6 +16,9 @@ def declared_pools(sections: dict[str, str], mounts: list[Mount]) -> list[str]:
 def pool_settings(sections: dict[str, str], mounts: list[Mount], findings: Findings) -> Settings:
     settings: Settings = {}
     pools = declared_pools(sections, mounts)
+    if pools:
+        # The host ID is kept, so no import needs force. NixOS warns if an older stateVersion leaves this at its default.
+        settings["boot.zfs.forceImportRoot"] = Default(value=False)
     if extra := sorted(set(pools) - _pools_of(mounts)):
         settings |= {"boot.supportedFilesystems": ["zfs"], "boot.zfs.extraPools": extra}
     for pool, directories in _device_directories(sections["zfs-devices"]).items():

@@ -3,11 +3,13 @@
 import re
 import unittest
 
+from hardware import hardware_module
 from test_layouts import MDSTAT, ROOT, device, disk, encrypted, host, mirror, pool, surveyed
 
 ZFS_ROOT = "tank/root / zfs defaults 0 0"
 VOLUME = device("vg-a", "lvm", at="/")
 BTRFS = {"fstype": "btrfs", "uuid": "9"}
+DEFAULT_KEYS = [f"/etc/ssh/ssh_host_{name}_key" for name in ("rsa", "ed25519", "mldsa44_ed25519", "ecdsa_nistp384")]
 GAPS = {
     "no root file system": host(""),
     "line 2 of /etc/fstab": host(ROOT + "/dev/sdb"),
@@ -36,6 +38,8 @@ GAPS = {
     "tank/root is encrypted": host(ZFS_ROOT, zfs_encryption="-\ntank/root"),
     "SSH host key /run/secrets.d/1/key": host(ssh_host_keys="/run/secrets.d/1/key"),
     "SSH host key /etc/ssh/key": host(ssh_host_keys="/etc/ssh/key", mounted_host_keys="/etc/ssh/key"),
+    "/ is on /dev/root": host("/dev/root / ext4 x-initrd.mount 0 1"),
+    "system.boot.extraInitrd": host(extra_initrds="org.nixos.extra-initrd.v1"),
     "driver of eth0": host(external_drivers="eth0"),
     "extraInstallCommands": host(boot_script='#!/bin/sh\n/a/bin/systemd-boot "$@"\nrsync -a /boot/ /boot2'),
 }
@@ -69,6 +73,38 @@ class Hardware(unittest.TestCase):
         module, _, _ = surveyed(host(ssh_host_keys="/etc/ssh/ssh_host_rsa_key\n/persist/key"))
         self.assertIn('hostKeys = lib.mkDefault [ { path = "/etc/ssh/ssh_host_rsa_key"; type = "rsa"; } '
                       '{ path = "/persist/key"; type = "ed25519"; } ];', module)
+
+    def test_the_default_host_keys_of_each_release_are_not_pinned(self):
+        for count in (2, 3, 4):
+            self.assertNotIn("hostKeys", surveyed(host(ssh_host_keys="\n".join(DEFAULT_KEYS[:count])))[0])
+
+    def test_a_key_that_only_some_releases_have_is_pinned_if_it_is_the_only_one(self):
+        for key, kind in zip(DEFAULT_KEYS[2:], ["mldsa44-ed25519", "ecdsa"], strict=True):
+            self.assertIn(f'{{ path = "{key}"; type = "{kind}"; }}', surveyed(host(ssh_host_keys=key))[0])
+
+    def test_a_host_need_not_persist_the_keys_that_newer_releases_add(self):
+        sections = host("none / tmpfs\n/dev/sda2 /var ext4", [disk("sda", at="/var")],
+                        ssh_host_keys="\n".join(["/var/key", *DEFAULT_KEYS[2:]]))
+        self.assertEqual(surveyed(sections)[2].gaps, [])
+
+    def test_a_scripted_initrd_is_noted(self):
+        self.assertNotIn("scripted", " ".join(surveyed(host())[2].warnings))
+        self.assertIn("scripted initrd", " ".join(surveyed(host(scripted_initrd="yes"))[2].warnings))
+
+    def test_the_successor_of_a_scripted_initrd_also_waits_for_a_passphrase_without_a_timeout(self):
+        fstab = ROOT + "/dev/vg/a /home ext4 defaults\n/dev/sdb2 /nix ext4 x-initrd.mount"
+        disks = [encrypted("sda", device("vg-r", "lvm", at="/"), device("vg-a", "lvm", at="/home")), disk("sdb", at="/nix")]
+        for is_scripted, expected in [("yes", ["/"]), ("", [])]:
+            module, _, _ = surveyed(host(fstab, disks, scripted_initrd=is_scripted))
+            self.assertEqual(re.findall(r'fileSystems."(\S+)" = .*"x-systemd.device-timeout=infinity"', module), expected)
+
+    def test_what_only_old_releases_accept_is_left_out(self):
+        self.assertIn('kernelParams = [ "quiet" ]', surveyed(host(kernel_params="security=apparmor quiet"))[0])
+        self.assertNotIn("hidpi", hardware_module("alpha", "{\n  hardware.video.hidpi.enable = true;\n}", {}, []))
+
+    def test_the_root_pool_is_not_imported_by_force(self):
+        self.assertIn("forceImportRoot = lib.mkDefault false", surveyed(host(ZFS_ROOT))[0])
+        self.assertNotIn("zfs", surveyed(host())[0])
 
     def test_a_tmpfs_may_hold_etc_if_the_host_keys_are_elsewhere(self):
         fstab = "none / tmpfs\n/dev/sda2 /var ext4"

@@ -64,7 +64,7 @@ KEPT = {
         host(ROOT, mirror(device("vg-system", "lvm", at="/")), mdstat=MDSTAT, mdadm="HOMEHOST <ignore>",
              mapper_targets="vg-system: linear", kernel_params="boot.shell_on_fail loglevel=4",
              boot_installer="install-grub", grub_state="grub\n2.12\nno\n/dev/sda,/dev/sdb\n/boot"),
-        r'swraid.enable = true.*"HOMEHOST <ignore>\\n".*\[ "boot.shell_on_fail" \]'),
+        r'swraid.enable = true.*"HOMEHOST <ignore>\\nMAILADDR root\\n".*\[ "boot.shell_on_fail" \]'),
     "Nickiel12/nicks-nix-config": (
         host(ROOT + ESP + "/dev/disk/by-uuid/77 /srv ext4 defaults 0 2\n/dev/disk/by-uuid/78 none swap defaults",
              [disk("sdc", at="/"), *mirror(at="/srv")], mdstat=MDSTAT, mdadm="MAILADDR root"),

@@ -15,10 +15,10 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(REPOSITORY / "apps"), str(REPOSITORY / "apps/tests")]
 
 from test_facts import ADDRESS, link  # noqa: E402
-from test_layouts import KEPT, REFUSED, ROOT, host, surveyed  # noqa: E402
+from test_layouts import KEPT, REFUSED, ROOT, device, encrypted, host, surveyed  # noqa: E402
 
 # Oldest first.
-RELEASED = [f"agent/tests/released/{level}/template" for level in [9, 10]]
+RELEASED = [f"agent/tests/released/{level}/template" for level in [9, 10, 11]]
 
 
 def entries(fstab):
@@ -47,6 +47,7 @@ class Evaluation(unittest.TestCase):
 
     def assert_kept(self, sections, built):
         self.assertEqual(built["failed"], [])
+        self.assertEqual([warning for warning in built["warnings"] if not warning.startswith("services.blixard")], [])
         self.assertEqual(entries(built["fstab"]), entries(sections["fstab"]))
         self.assertLessEqual(set(sections["kernel-params"].split()), set(built["kernelParams"]))
 
@@ -76,6 +77,13 @@ class Evaluation(unittest.TestCase):
         built = self.evaluate(host(ssh_host_keys="/persist/key"), template=RELEASED[0])
         self.assertEqual((built["failed"], built["hostKeys"]), ([], ["/persist/key"]))
 
+    def test_an_encrypted_host_with_the_scripted_initrd_of_an_old_release_builds(self):
+        sections = host(ROOT, [encrypted("sda", device("vg-system", "lvm", at="/"))], mapper_targets="vg-system: linear",
+                        scripted_initrd="yes", kernel_params="apparmor=1 security=apparmor", release="23.11")
+        built = self.evaluate(sections, is_resolved=True)
+        self.assertEqual((built["failed"], built["warnings"]), ([], []))
+        self.assertIn("x-systemd.device-timeout=infinity", built["fstab"])
+
     def test_a_bond_needs_a_module_about_the_network(self):
         sections = host(links=[link("bond0", {"local": ADDRESS}, kind="bond")])
         (failed,) = self.evaluate(sections, own='time.timeZone = "UTC";', is_resolved=True)["failed"]
@@ -91,7 +99,7 @@ class Evaluation(unittest.TestCase):
           efiSupport = true; efiInstallAsRemovable = true; enableCryptodisk = true; extraConfig = "serial\\nset a=<b>";
           mirroredBoots = map (path: { inherit path; devices = [ "nodev" ]; }) [ "/boot0" "/boot1" ]; };""")
         derivations = json.loads(subprocess.check_output([
-            "nix", "--extra-experimental-features", "nix-command", "show-derivation", "--store", self.scratch,
+            "nix", "--extra-experimental-features", "nix-command", "derivation", "show", "--store", self.scratch,
             *before["grubConfigs"]]))
         variables = [one.get("structuredAttrs", one["env"]) for one in derivations.get("derivations", derivations).values()]
         configs = sorted(one.get("text") or json.loads(one["__json"])["text"] for one in variables)

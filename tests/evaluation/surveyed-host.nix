@@ -18,6 +18,7 @@ let
 in
 {
   inherit grubConfigs installer;
+  inherit (config) warnings;
   inherit (config.boot) kernelParams;
   failed = map (each: each.message) (lib.filter (each: !each.assertion) config.assertions);
   fstab = config.environment.etc.fstab.text;
