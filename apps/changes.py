@@ -16,6 +16,8 @@ from systems import Texts, parse_subjects
 # By runner, because a revision in the manifest would change that with each commit.
 REVISIONS = "/var/lib/blixard-deploy/revisions.json"
 MAX_LISTED = 12
+# As in Nix, a version starts at the first hyphen that no letter follows, and the name of an output may follow it.
+VERSIONED_PATH = re.compile(r"[^-]+-(?P<package>.+?)-(?P<version>[^A-Za-z].*?)(-([a-z]+|lib32|lib64))?")
 
 
 def planned_instances(host: Host, manifest: str, status: Table) -> list[Table]:
@@ -47,7 +49,7 @@ def compare(hosts: list[Host], old: str, new: str) -> list[str]:
         if not found["host"]["exists"]:
             continue
 
-        lines = version_changes(found["host"]["packages"])
+        lines = version_changes(found["old"]["closure"], found["new"]["closure"])
         if len(lines) > MAX_LISTED:
             command = f"nix store diff-closures {old} {new}"
             lines[MAX_LISTED:] = [f"and {len(lines) - MAX_LISTED} more packages; on {host.name}, run `{command}`"]
@@ -57,14 +59,27 @@ def compare(hosts: list[Host], old: str, new: str) -> list[str]:
     return ["not known, because no host has both runners"]
 
 
-def version_changes(output: str) -> list[str]:
-    """Returns the lines of `nix store diff-closures` that have a version, without their colours and sizes."""
+def version_changes(old: str, new: str) -> list[str]:
+    """Returns a line for each package that has other versions in the new closure than in the old one."""
+    before = versions_by_package(old)
+    after = versions_by_package(new)
     lines = []
-    for line in re.sub(r"\x1b\[[0-9;]*m", "", output).splitlines():
-        name, _, versions = re.sub(r",? [+-][\d.]+ [KMG]iB$", "", line).rpartition(": ")
-        if "→" in versions and re.search(r"\d", versions):
-            lines.append(f"{name}: {versions.replace('∅', 'none')}")
+    for package in sorted(before.keys() | after.keys()):
+        removed = ", ".join(sorted(before[package] - after[package]))
+        added = ", ".join(sorted(after[package] - before[package]))
+        if removed or added:
+            lines.append(f"{package}: {removed or 'none'} → {added or 'none'}")
     return lines
+
+
+def versions_by_package(closure: str) -> defaultdict[str, set[str]]:
+    """Reads store paths, one per line. Those without a version, such as configuration files, are left out."""
+    versions = defaultdict(set)
+    for path in closure.splitlines():
+        found = VERSIONED_PATH.fullmatch(PurePosixPath(path).name)
+        if found and re.search(r"\d", found["version"]):
+            versions[found["package"]].add(found["version"])
+    return versions
 
 
 def unit_changes(old: Texts, new: Texts) -> list[str]:

@@ -1,11 +1,15 @@
 # shellcheck shell=sh
-# Prints how two runners differ, or nothing if this host lacks one. changes.py reads the lines.
+# Describes two runners, or prints nothing if this host lacks one. changes.py reads the lines.
 # Usage: OLD_RUNNER NEW_RUNNER
 export LC_ALL=C
 
-# describe SUBJECT RUNNER: prints a checksum of each unit file and drop-in of the guest's system, if the runner refers to one.
+# describe SUBJECT RUNNER: prints the runner's closure, and a checksum of each unit file and drop-in of the guest's system, if
+# the runner refers to one.
 describe() {
-  system=$(nix-store --query --requisites "$2" | grep -e '^[^-]*-nixos-system-' | tail -n 1)
+  closure=$(nix-store --query --requisites "$2")
+  echo "$closure" | sed "s/^/$1.closure /"
+
+  system=$(echo "$closure" | grep -e '^[^-]*-nixos-system-' | tail -n 1)
   [ -n "$system" ] && cd "$system/etc/systemd/system" 2> /dev/null || return 0
   echo "$1.exists yes"
   # A link to /dev/null masks a unit.
@@ -14,7 +18,6 @@ describe() {
 
 if nix-store --check-validity "$1" "$2" 2> /dev/null; then
   echo "host.exists yes"
-  nix --extra-experimental-features nix-command store diff-closures "$1" "$2" | sed 's/^/host.packages /'
   describe old "$1"
   describe new "$2"
 fi

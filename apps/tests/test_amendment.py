@@ -61,11 +61,27 @@ class Systems(LocalHostTest):
         self.assertRaisesRegex(Failure, "alpha and beta declare different", vm_deployment.read_system, hosts)
 
 
-class Changes(unittest.TestCase):
+class Changes(LocalHostTest):
+    def compare(self, old, new):
+        """Returns the lines about packages, for two closures with these names."""
+        for runner, names in {"old": old, "new": new}.items():
+            self.write(runner, "".join(f"/nix/store/{runner[0] * 32}-{name}\n" for name in names.split()))
+        self.program("nix-store", f'[ "$1" = --check-validity ] || cat "{self.root}/$3"')
+        self.program("nix", "exit 1")
+        return changes.compare([self.host], "old", "new")[:-1]
+
     def test_only_versions_are_shown_of_the_closures(self):
-        output = ("caddy: 2.8.4 → 2.9.1, \x1b[31;1m+512.0 KiB\x1b[0m\nmicrovm-store-disk.erofs: +20.0 KiB\n"
-                  "unit-new.service: ∅ → ε\nredis: ∅ → 8.0, +4.1 MiB\n")
-        self.assertEqual(changes.version_changes(output), ["caddy: 2.8.4 → 2.9.1", "redis: none → 8.0"])
+        old = "caddy-2.8.4 etc glibc-2.42-47 glibc-2.42-47-bin openssl-3.0.1 openssl-3.5.0 util-linux-2.41-lib zlib-1.3"
+        new = ("caddy-2.9.1 etc-nginx.conf glibc-2.42-50 glibc-2.42-50-bin openssl-3.5.0 python3.13-six-1.17.0 redis-8.0 "
+               "redis-7.2 unit--.slice unit-new.service util-linux-2.41-bin zlib-1.3")
+        self.assertEqual(self.compare(old, new), [
+            "caddy: 2.8.4 → 2.9.1", "glibc: 2.42-47 → 2.42-50", "openssl: 3.0.1 → none", "python3.13-six: none → 1.17.0",
+            "redis: none → 7.2, 8.0"])
+
+    def test_a_long_list_of_packages_is_cut(self):
+        lines = self.compare("etc", " ".join(f"package{number}-1.0" for number in range(changes.MAX_LISTED + 3)))
+        self.assertEqual(lines[changes.MAX_LISTED:],
+                         ["and 3 more packages; on alpha, run `nix store diff-closures old new`"])
 
     def test_a_drop_in_and_a_link_belong_to_their_unit(self):
         old = "1  ./caddy.service\n2  ./caddy.service.d/overrides.conf\n3  ./cron.service\n4  ./old.timer\n5  ./ssh.service"
