@@ -24,7 +24,8 @@ let
       mapAttrs (_: encode) value
     else if builtins.isString value && builtins.hasContext value then
       {
-        "@text" = builtins.unsafeDiscardStringContext value;
+        # The text keeps its context, from which gc_roots.nix learns what to protect.
+        "@text" = value;
         "@context" = builtins.getContext value;
       }
     else
@@ -78,11 +79,14 @@ in
           host.extendModules { modules = [ override ]; }
         else
           host;
+      # With the full context, gc_roots.nix would read every derivation in the closure.
+      derivationOf =
+        host: builtins.unsafeDiscardOutputDependency host.config.system.build.toplevel.drvPath;
     in
     builtins.listToAttrs (
       map (name: {
         inherit name;
-        value = (withManifest hosts.${name}).config.system.build.toplevel.drvPath;
+        value = derivationOf (withManifest hosts.${name});
       }) hostNames
     );
 }

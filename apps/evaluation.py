@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from facts import Table
-from remote import Failure, Host, nix, try_nix
+from gc_roots import GcRoots
+from remote import SOURCES, Failure, Host, try_nix
 
 # With ordinary guests and hosts, these keep all processes together below 3 GB.
 MAX_PROCESSES = 3
 HOSTS_PER_PROCESS = 3
-UNBUILT = Failure("cannot build the flake; no host was changed", "fix the error above")
+# With `.#hosts`, Nix would look among the packages for the workstation's own platform.
+HOSTS_PACKAGE = ".#packages.x86_64-linux.hosts"
 
 
 class Flake:
@@ -23,14 +25,13 @@ class Flake:
 
     def __init__(self, hosts: list[Host]) -> None:
         self._first = next((host for host in hosts if not host.is_witness), hosts[0]).name
+        self.roots = GcRoots()
         metadata = read_metadata()
-        self._locked = metadata.get("locked", {})
+        self._version = version_of(metadata)
         self.revision = short_revision(metadata)
 
         # Outside Git, any file is part of the flake, even a log of this command. In Git, a copy would lack the revision.
-        self._reference = "."
-        if self._locked.get("type") == "path" and "path" in metadata:
-            self._reference = f"path:{metadata['path']}?lastModified={metadata['lastModified']}"
+        self._reference = self._copy_to_store(metadata) if metadata.get("locked", {}).get("type") == "path" else "."
 
     def evaluate_vms(self, names: list[str]) -> Table | None:
         """Returns the result of `parts` in evaluation.nix, which is None for a flake without lib.mkManifest."""
@@ -41,7 +42,9 @@ class Flake:
     def evaluate_systems(self, hosts: list[Host]) -> dict[str, str] | None:
         """Returns the derivation of each host's system, or None if the flake cannot be evaluated in parts."""
         host_names = [host.name for host in hosts]
-        vm_names = json.loads(try_nix(*self._command("names", hostNames=host_names)) or "null")
+        function = self._function("names", hostNames=host_names)
+        # If this fails, the build of the whole flake reports the fault.
+        vm_names = json.loads(try_nix("eval", *self._hosts_arguments(), "--json", "--apply", function) or "null")
         if vm_names is None:
             return None
 
@@ -54,16 +57,21 @@ class Flake:
             file = {"url": path.as_uri(), "sha256": hashlib.sha256(path.read_bytes()).hexdigest()}
             for start in range(0, len(host_names), HOSTS_PER_PROCESS):
                 batch = host_names[start:start + HOSTS_PER_PROCESS]
-                derivations |= json.loads(nix(UNBUILT, *self._command("systems", hostNames=batch, file=file)))
+                derivations |= self._evaluate("systems", hostNames=batch, file=file)
 
         self._require_unchanged()
         return derivations
 
+    def _copy_to_store(self, metadata: Table) -> str:
+        """Returns the reference of a copy. The `path` in the metadata is optional, and need not be in the store."""
+        function = 'directory: builtins.path { path = /. + directory; name = "source"; }'
+        path = self.roots.evaluate(function, "--impure", "--expr", to_nix(metadata["locked"]["path"]))
+        return f"path:{path}?lastModified={metadata['lastModified']}" if "lastModified" in metadata else f"path:{path}"
+
     def _evaluate_each(self, names: list[str]) -> Table | None:
-        commands = [self._command("parts", name=name) for name in names]
         pool = ThreadPoolExecutor(min(MAX_PROCESSES, os.cpu_count() or 1))
         try:
-            results = list(pool.map(lambda command: json.loads(nix(UNBUILT, *command)), commands))
+            results = list(pool.map(lambda name: self._evaluate("parts", name=name), names))
         finally:
             pool.shutdown(cancel_futures=True)
 
@@ -72,15 +80,19 @@ class Flake:
         merged: Table = results[0] | {"parts": {name: part for each in results for name, part in each["parts"].items()}}
         return merged
 
-    def _command(self, step: str, **arguments: object) -> list[str]:
-        """Returns the arguments with which Nix runs a step of evaluation.nix."""
-        steps = Path(__file__).with_name("evaluation.nix").read_text()
-        function = f"hosts: (({steps}) {{ inherit hosts; first = {to_nix(self._first)}; }}).{step} {to_nix(arguments)}"
-        options = ["--json", "--no-eval-cache", "--no-warn-dirty"]
-        return ["eval", f"{self._reference}#nixosConfigurations", *options, "--apply", function]
+    def _evaluate(self, step: str, **arguments: object) -> Any:  # noqa: ANN401 (any JSON)
+        return self.roots.evaluate(self._function(step, **arguments), *self._hosts_arguments())
+
+    def _function(self, step: str, **arguments: object) -> str:
+        """Returns a step of evaluation.nix, as a function of the flake's nixosConfigurations."""
+        steps = SOURCES["evaluation.nix"]
+        return f"hosts: (({steps}) {{ inherit hosts; first = {to_nix(self._first)}; }}).{step} {to_nix(arguments)}"
+
+    def _hosts_arguments(self) -> list[str]:
+        return [f"{self._reference}#nixosConfigurations", "--no-eval-cache", "--no-warn-dirty"]
 
     def _require_unchanged(self) -> None:
-        if self._reference == "." and read_metadata().get("locked", {}) != self._locked:
+        if self._reference == "." and version_of(read_metadata()) != self._version:
             raise Failure("the flake has changed during its evaluation; no host was changed", "deploy again")
 
 
@@ -88,6 +100,11 @@ def read_metadata() -> Table:
     """Returns nothing for a faulty flake, whose evaluation then reports the fault."""
     metadata: Table = json.loads(try_nix("flake", "metadata", "--json") or "{}")
     return metadata
+
+
+def version_of(metadata: Table) -> Table:
+    """Returns the fields that change with the flake's files. With lazy trees, `locked` ignores uncommitted edits."""
+    return {field: metadata.get(field) for field in ("locked", "fingerprint")}
 
 
 def short_revision(metadata: Table) -> str | None:
@@ -104,19 +121,19 @@ def build_systems(flake: Flake, hosts: list[Host]) -> dict[Host, str]:
     """Returns the store path of each host's new system."""
     derivations = flake.evaluate_systems(hosts)
     if derivations is None:
-        (built,) = json.loads(nix(UNBUILT, "build", ".#hosts", "--json", "--no-link"))
-        return {host: str(Path(built["outputs"]["out"], host.name).readlink()) for host in hosts}
+        (package,) = flake.roots.build(HOSTS_PACKAGE)
+        return {host: str(Path(package["outputs"]["out"], host.name).readlink()) for host in hosts}
 
-    built = json.loads(nix(UNBUILT, "build", *(f"{path}^out" for path in derivations.values()), "--json", "--no-link"))
+    built = flake.roots.build(*(f"{path}^out" for path in derivations.values()))
     outputs = {each["drvPath"]: each["outputs"]["out"] for each in built}
     return {host: outputs[derivations[host.name]] for host in hosts}
 
 
-def build_parts(parts: Table) -> list[str]:
+def build_parts(flake: Flake, parts: Table) -> list[str]:
     """Builds the runners of these parts, and checks their images. Returns the runners that are now in the store."""
     needed = [[part["entry"], part["imageChecks"]] for part in parts.values()]
     if outputs := sorted(set(outputs_in(needed))):
-        nix(UNBUILT, "build", *outputs, "--no-link")
+        flake.roots.build(*outputs)
     # A runner without a context is only a name, which hosts get from a substituter.
     return [runner["@text"] for part in parts.values() for runner in part["entry"]["runners"] if isinstance(runner, dict)]
 

@@ -18,6 +18,8 @@ SSH_ERROR = 255
 NIX_FEATURES = ["--extra-experimental-features", "nix-command flakes"]
 COPY_HINT = "check its free disk space, and that its login scripts print nothing without a terminal"
 OUTPUT_MARK = "@@blixard-output@@"
+# These are read at once, because `nix run` has no GC root for this directory.
+SOURCES = {path.name: path.read_text() for path in Path(__file__).parent.iterdir() if path.suffix in (".nix", ".sh")}
 
 
 def printable(text: str) -> str:
@@ -107,8 +109,9 @@ class Host:
 
     def receive(self, paths: list[str], failure: Failure) -> None:
         """Copies store paths to the host, with their closures. Only root may import paths without a signature."""
-        program = "" if self.user == "root" else "?remote-program=sudo%20-n%20nix-store"
-        nix(failure, "copy", "--substitute-on-destination", "--to", f"ssh://{self.user}@{self.bracketed}{program}", *paths)
+        program = "" if self.user == "root" else "?remote-program=sudo%20-n%20nix-daemon"
+        store = f"ssh-ng://{self.user}@{self.bracketed}{program}"
+        nix(failure, "copy", "--substitute-on-destination", "--no-check-sigs", "--to", store, *paths)
 
     def log_out(self) -> None:
         """Closes the shared connection, so that the next command is a new login."""
@@ -136,7 +139,7 @@ def shared_connections(hosts: list[Host]) -> Iterator[list[Host]]:
 
 def script_file(name: str, *arguments: str) -> str:
     """Returns the text of a script in this directory, with its arguments set."""
-    return f"set -- {shlex.join(arguments)}\n{Path(__file__).with_name(name).read_text()}"
+    return f"set -- {shlex.join(arguments)}\n{SOURCES[name]}"
 
 
 def nix(failure: Failure, *arguments: str) -> str:

@@ -102,7 +102,7 @@ def evaluate_and_build(flake: Flake, names: list[str], old: Table, deployed: Tab
     for name in names:
         for warning in source["parts"][name]["warnings"]:
             print(printable(f"warning: {warning.rstrip()}"), file=sys.stderr, flush=True)
-    return new, build_parts(encoded["parts"])
+    return new, build_parts(flake, encoded["parts"])
 
 
 def runnable(host: Host, vms: Table) -> Table:
@@ -125,6 +125,8 @@ def stage(host: Host, manifest: Table, vms: Table, built: list[str], *, is_dry_r
     # A dry run has no lock, so it leaves the GC roots to the running deployment.
     if not is_dry_run:
         declared.keep(host, [path, *runners])
+        # Only now has the manifest a root, so a garbage collection on the host may have deleted it.
+        declared.store_manifest(host, manifest)
 
     if copied := [runner for runner in runners if runner in built]:
         host.say("copying the runners")

@@ -16,11 +16,15 @@ from machine import Machine
 
 USER = "admin"
 SSH_SERVER = "[Service]\nExecStart=/usr/sbin/dropbear -F -R -s -w\n"
+NIX = """#!/bin/sh
+[ -z "$COLLECT_GARBAGE" ] || {prefix}/nix-store --gc > /dev/null 2>&1 || exit
+exec {prefix}/{name} "$@"
+"""
 # It kills the app once the n-th script with a certain line has run.
 SSH = """#!/bin/sh
 ssh() {{ {ssh} -F none -i {home}/key -o UserKnownHostsFile={home}/known -o StrictHostKeyChecking=accept-new \\
   -o LogLevel=ERROR -o BatchMode=yes "$@"; }}
-case "${{KILL_AFTER:-}} $*" in " "* | *nix-store* | *" -O "*) ssh "$@"; exit ;; esac
+case "${{KILL_AFTER:-}} $*" in " "* | *nix-daemon* | *" -O "*) ssh "$@"; exit ;; esac
 script=$(cat)
 printf '%s\\n' "$script" | ssh "$@" || exit
 printf '%s\\n' "$script" | grep -E "$KILL_AFTER" >> {home}/matches
@@ -36,7 +40,9 @@ class Workstation:
         self._hosts = hosts
         root = image() / "root"
         libraries = root / Path(LOADER).parent.relative_to("/")
-        put(home / "bin/nix", f'#!/bin/sh\nexec {root}{LOADER} --library-path {libraries} {root}/usr/bin/nix "$@"\n', 0o755)
+        prefix = f"{root}{LOADER} --library-path {libraries} {root}/usr/bin"
+        for name in ("nix", "nix-store"):
+            put(home / "bin" / name, NIX.format(prefix=prefix, name=name), 0o755)
         put(home / "bin/ssh", SSH.format(ssh=shutil.which("ssh"), home=home), 0o755)
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / "key"], check=True)
 
@@ -66,11 +72,17 @@ class Workstation:
         script = "git init -q; git add .; git -c user.name=test -c user.email= commit -qm test; git rev-parse HEAD"
         return subprocess.check_output(["sh", "-ec", script], cwd=self.flake, env=self._environment, text=True).strip()
 
-    def run(self, app: str, *arguments: str, kill_after: str = "", count: int = 1) -> tuple[int, str]:
-        """Returns an app's exit status and output. It is killed after `count` scripts with a line like `kill_after`."""
+    def run(self, app: str, *arguments: str, kill_after: str = "", count: int = 1,
+            collects_garbage: bool = False) -> tuple[int, str]:
+        """Returns an app's exit status and output.
+
+        It is killed after `count` scripts with a line like `kill_after`. With `collects_garbage`, a garbage collection
+        precedes each of its Nix commands.
+        """
+        faults = {"KILL_AFTER": kill_after, "KILL_COUNT": str(count), "COLLECT_GARBAGE": "yes" if collects_garbage else ""}
         put(self._home / "matches", "")
         done = subprocess.run(
             [sys.executable, "-B", TESTS.parent / f"apps/{app}.py", *arguments], cwd=self.flake, text=True, check=False,
-            env=self._environment | {"KILL_AFTER": kill_after, "KILL_COUNT": str(count)},
+            env=self._environment | faults,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=120)
         return done.returncode, done.stdout

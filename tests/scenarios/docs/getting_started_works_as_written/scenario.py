@@ -67,14 +67,15 @@ PROGRAMS = {
     "curl": rf"""{shutil.which("curl")} --silent --noproxy '*' --max-time 2 "$1" |
 sed -n "s/\(.*\) answers, boot .*/$(cat {scratch}/greeting) from \1/p"
 """,
+    "nix-store": '[ "$1 $2" = "--realise root" ]\n',
     "nix": f"""case "$*" in
 "flake init -t $BLIXARD_FLAKE") cp {TEMPLATE}/* . ;;
 "run .#"*) app=${{2#.#}}; shift 2; [ $# = 0 ] || shift; exec {sys.executable} -B {TESTS.parent}/apps/$app.py "$@" ;;
-"eval "*").parts "*) grep -q goodbye web.nix; cat {scratch}/parts.json ;;
+"eval "*").parts "*) grep -q goodbye web.nix; echo root; cat {scratch}/parts.json ;;
 "eval --json --file "*) exec {shutil.which("nix")} "$@" --store dummy:// ;;
-"build .#hosts --json "*) ls facts-gamma.json hardware-gamma.nix > /dev/null
+"build .#packages.x86_64-linux.hosts --json "*) ls facts-gamma.json hardware-gamma.nix > /dev/null
   echo '[{{"outputs": {{"out": "{scratch}/built"}}}}]' ;;
-"copy "*) [ "$(ssh "${{4#ssh://}}" nix-store --add /srv/new)" = "$5" ] ;;
+"copy "*) [ "$(ssh "${{5#ssh-ng://}}" nix-store --add /srv/new)" = "$6" ] ;;
 *) exit 1 ;;
 esac
 """,

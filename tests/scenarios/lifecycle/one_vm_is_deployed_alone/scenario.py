@@ -22,8 +22,8 @@ def edit(web, db, **others):
     return workstation.commit()[:10]
 
 
-def deploy(*arguments, code=0, **kill):
-    actual, said = workstation.run("deploy", *arguments, **kill)
+def deploy(*arguments, code=0, **faults):
+    actual, said = workstation.run("deploy", *arguments, **faults)
     assert actual == code and "Traceback" not in said, said
     return said
 
@@ -54,7 +54,7 @@ def reboot(host):
     wait_for_cluster(hosts)
 
 
-with subtest("a full deployment through sudo"):
+with subtest("a full deployment through sudo, during garbage collections on the workstation"):
     network.attach_rig()
     start_all()
     workstation.admit()
@@ -64,7 +64,7 @@ with subtest("a full deployment through sudo"):
         host.succeed("install -D -m 600 /etc/blixard/cluster-secret /var/lib/secrets/blixard")
     first = edit(web=1, db=1)
     assert "from an older Blixard" in deploy("--vm", "web", code=1)
-    assert sorted(re.findall(r"evaluating (\w+)", deploy())) == ["db", "web"]
+    assert sorted(re.findall(r"evaluating (\w+)", deploy(collects_garbage=True))) == ["db", "web"]
     expect(web=[1], db=[1])
 
 with subtest("--vm evaluates and restarts only its VM, and says what changes"):
@@ -73,7 +73,7 @@ with subtest("--vm evaluates and restarts only its VM, and says what changes"):
     alpha.fail(f"test -e {AMENDMENTS}")
     changes = f"changes in web, from revision {first} to {second}:\n  server: 1.1 → 1.2\n  changed units: server.service\n"
     assert changes in said, said
-    said = deploy("--vm", "web")
+    said = deploy("--vm", "web", collects_garbage=True)
     assert changes in said and re.findall(r"evaluating (\w+)", said) == ["web"] and "switching" not in said, said
     expect(web=[1, 2], db=[1])
 
