@@ -19,6 +19,8 @@ from stand_ins import StandIn
 OUTPUT = Path(os.environ["BLIXARD_FIXTURES"])
 DATA = "/var/lib/blixard"
 PUBLIC = "203.0.113.10"
+# The rig runs in the root of the checkout.
+DECLARED = Path("apps/declared.sh").read_text()
 # Puts a proxy between the job of a test copy and its sandbox, which records both directions.
 TRIAL_PROXY = """#!/bin/sh
 PATH=/usr/bin
@@ -38,7 +40,7 @@ def export(host: Machine, command: str) -> None:
 
 def export_run_directory(host: Machine, name: str) -> None:
     """Copies the files that the host's processes exchange, without keys."""
-    files = "find vms relay network network-status.json -type f ! -name '*.login' ! -name identity.json"
+    files = "find vms relay network network-status.json needs.json -type f ! -name '*.login' ! -name identity.json"
     export(host, f"mkdir -p run/{name} && cd /run/blixard && cp --parents $({files}) /export/run/{name}")
 
 
@@ -85,6 +87,17 @@ def fill_volume(host: Machine, letter: str, mib: int) -> None:
     host.succeed("blixard vm start mail --wait")
 
 
+def record_trial(host: Machine, command: str, name: str) -> None:
+    """Runs a command that boots one test copy, and exports the messages between its job and its sandbox."""
+    host.succeed(command, timeout=MAX_WAIT)
+    export(host, f"mkdir {name} && mv /run/plan.json /run/reports.jsonl {name}")
+
+
+def run_declared(host: Machine, *arguments: str) -> str:
+    """Runs a step of `deploy --vm` on the host."""
+    return host.succeed(shlex.join(["sh", "-euc", DECLARED, "declared.sh", *arguments]), timeout=MAX_WAIT).strip()
+
+
 def update_qemu(images: dict[str, object], name: str) -> None:
     """Gives the runners of these disk images another path of QEMU, as an update of nixpkgs does."""
     qemu = "/usr/bin/qemu-system-x86_64"
@@ -112,6 +125,11 @@ with subtest("VMs, tasks, users and refusals"):
     # An image counts as a volume once it has been written to.
     writes = [f"dd if=/dev/zero of={DATA}/vms/mail-0/disk{disk}.img count=8 conv=notrunc,fsync" for disk in range(2)]
     wait_for_vm(hosts, "mail-0").succeed(*writes)
+    # The hosts' manifest then outlasts the 256 that are listed, and the first of these do not.
+    numbered = manifest(alpha)
+    for number in range(256):
+        numbered["cluster"]["replaceServersAfterSeconds"] = 1000 + number
+        apply(alpha, numbered)
     small = {"system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 32, "kvm": False}
     rules = {"antiAffinity": ["web"], "after": ["mail"], "afterTimeoutSeconds": 1}
     wanted = manifest(alpha)
@@ -183,15 +201,16 @@ with subtest("incremental backups and their boot test"):
     alpha.succeed("blixard volume backup mail", timeout=MAX_WAIT)
     change = "head -c 1048576 /dev/zero | tr '\\0' C | dd of=/dev/vda bs=1M conv=fsync"
     alpha.succeed(f"blixard ssh mail {shlex.quote(change)}", timeout=MAX_WAIT)
-    alpha.succeed("blixard volume backup mail", "blixard volume verify mail --boot", timeout=MAX_WAIT)
-    export(primary, "tar -cSzf incremental.tar.gz -C /srv incremental")
-
-with subtest("a test copy, its messages, and the records of all jobs"):
+    alpha.succeed("blixard volume backup mail", timeout=MAX_WAIT)
     put(primary.root / "opt/trial-proxy", TRIAL_PROXY, 0o555)
     drop_in = "/run/systemd/system/blixard-trial@.service.d/proxy.conf"
     primary.succeed(f"printf '[Service]\\nExecStartPre=+/opt/trial-proxy %%i\\n' | install -D -m 644 /dev/stdin {drop_in}")
-    primary.succeed("systemctl daemon-reload", "blixard vm try mail true", timeout=MAX_WAIT)
-    export(primary, "mkdir trial && cp /run/plan.json /run/reports.jsonl trial")
+    primary.succeed("systemctl daemon-reload")
+    record_trial(primary, "blixard volume verify mail --boot", "boot-test")
+    export(primary, "tar -cSzf incremental.tar.gz -C /srv incremental")
+
+with subtest("a test copy, its messages, and the records of all jobs"):
+    record_trial(primary, "blixard vm try mail true", "trial")
     primary.succeed("systemd-run --unit try sh -c 'exec blixard vm try mail tail -f /dev/null > /run/try.log 2>&1'")
     primary.wait_until_succeeds("grep 'the copy is ready' /run/try.log", timeout=MAX_WAIT)
     jobs = "run/jobs/volume-jobs"
@@ -208,7 +227,7 @@ with subtest("an orderly stop of a replicated VM's relays"):
     primary.succeed(f"systemctl stop {relay}", f"grep orderly_stop {note}")
     standby.succeed(f"systemctl stop {relay}", f"grep -F '\"closed\":{{' {record}")
     export(primary, f"mkdir stopped && cp {note} stopped/note.json")
-    export(standby, f"mkdir stopped && cp {record} stopped")
+    export(standby, f"mkdir stopped && cp {record} {DATA}/vms/.standby/mail-0/position stopped")
     for host in [primary, standby]:
         host.succeed("systemctl start blixard-relay.socket")
     alpha.succeed("blixard vm start mail --wait", timeout=MAX_WAIT)
@@ -266,6 +285,15 @@ with subtest("a private network, services, a provider's address, firewalls and a
     beta.wait_until_succeeds("""grep -qF '"is_routed":true' /run/blixard/network-status.json""", timeout=MAX_WAIT)
     export_network_files(beta, "provider")
     wait_until_in_sync(hosts, "mail-0")
+
+with subtest("an amendment that declares the current manifest"):
+    before = alpha.succeed("cat /run/blixard/offered")
+    run_declared(alpha, "keep", *wanted["vms"]["app"]["runners"])
+    run_declared(alpha, "amend", run_declared(alpha, "store", json.dumps(wanted, sort_keys=True)))
+    wait_for("its submission", lambda: alpha.succeed("cat /run/blixard/offered"), lambda now: now not in ["", before])
+    copy = "install -D -m 644 --target-directory"
+    export(alpha, f"{copy} amendment /etc/blixard/manifest.json /run/blixard/offered /run/blixard/offered.entry")
+    export(alpha, f"{copy} amendment/blixard-amended /nix/var/nix/gcroots/blixard-amended/*.json")
 
 with subtest("a killed server, a backup and a stopped server"):
     wait_until_all_applied(hosts)

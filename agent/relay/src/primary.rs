@@ -140,7 +140,7 @@ impl<'a> Primary<'a> {
             Some(stored) => stored.replica_for(order),
             None => Replica::new(order.clone(), Guard::recover(None, order)),
         };
-        let since = order.as_ref().map(|order| order.since).unwrap_or_default();
+        let since = order.as_ref().map_or_default(|order| order.since);
         let mut primary = Self {
             worker,
             replicas: order.iter().flat_map(PrimaryOrder::with_successor).map(recover).collect(),
@@ -409,10 +409,13 @@ mod tests {
     #[test]
     fn the_state_of_a_released_primary_is_read() {
         let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
-        for level in 7..=10 {
+        for level in 7..=11 {
             let path = format!("{releases}/{level}/run/source/relay/primary/mail-0.json");
             let stored: Stored = run_dir::read(path.as_ref()).unwrap().unwrap();
             assert!(stored.mirrors.is_some(), "level {level}");
+            if level >= 11 {
+                assert_eq!((stored.positions.len(), stored.connections.len()), (1, 1), "level {level}");
+            }
         }
     }
 }

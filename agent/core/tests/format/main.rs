@@ -1,7 +1,7 @@
 //! Golden tests for the encoding of each feature level, which is frozen once an agent with that level is released.
 //!
 //! `golden/1.txt` was written by the first release. It has one entry of each kind and all rows of the resulting state.
-//! `golden/2.txt` to `golden/11.txt` have the same for the additions of each later level. Level 11 is not released yet.
+//! `golden/2.txt` to `golden/11.txt` have the same for the additions of each later level. All of them are released.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +71,7 @@ fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[En
     let actual = [lines("entry", &now), lines("row", &rows)].concat().join("\n");
     assert!(
         now == golden_fields(file, "entry") && rows == golden_fields(file, "row"),
-        "the bytes of level {level} have changed, but levels up to 10 are released: gate the change on a later \
+        "the bytes of level {level} have changed, but levels up to 11 are released: gate the change on a later \
          level. They are now:\n{actual}\n"
     );
     for fields in golden_fields(file, "entry") {

@@ -58,7 +58,7 @@ const CASES: &[fn(&mut Cluster)] = &[
 const FROZEN: &str = "\
 `apply` stores this text in rows that servers hash and compare. If it differs between two releases, a server diverges \
 and stops during a rolling upgrade.
-Levels up to 10 are released: restore the text and do not edit the golden file. Gate new or reworded text on a later level.
+Levels up to 11 are released: restore the text and do not edit the golden file. Gate new or reworded text on a later level.
 For an unreleased level: add the `now` lines to its golden file.";
 
 /// Text by the name of its case.

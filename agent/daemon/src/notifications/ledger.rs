@@ -171,7 +171,7 @@ mod tests {
     /// An unreadable ledger is replaced with an empty one, so nothing else would show a changed format.
     #[test]
     fn a_released_ledger_keeps_its_incidents_and_its_queue() {
-        for level in 8..=10 {
+        for level in 8..=11 {
             let path = format!("{}/../tests/released/{level}/notifications.json", env!("CARGO_MANIFEST_DIR"));
             let ledger: Ledger = run_dir::read(path.as_ref()).unwrap().unwrap();
             assert_eq!(ledger.incidents[0].main.key.code, "no-leader");

@@ -324,6 +324,19 @@ mod tests {
         assert!(activated(OfferTrigger::Start), "a switch that restarted the agent");
     }
 
+    /// Otherwise the first start after an upgrade would undo a `deploy --vm`, or count as a switch.
+    #[test]
+    fn a_released_amendment_is_found_and_was_already_offered() {
+        let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released/11/amendment");
+        let path = Amendments(&released.join("blixard-amended")).find(&released.join("manifest.json")).unwrap();
+        let file = ManifestFile { path, authority: None, store_paths: None };
+
+        let declared = read(&file, &released.join("offered"), OfferTrigger::Start).unwrap();
+        assert_eq!(declared.previous_hash, Some(declared.manifest.hash.to_string()));
+        assert!(!declared.activated);
+        assert_eq!(declared.current_index, 473);
+    }
+
     #[test]
     fn a_read_error_names_the_manifest_path() {
         let file = ManifestFile { path: "/nowhere/manifest.json".into(), authority: None, store_paths: None };

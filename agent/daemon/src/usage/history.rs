@@ -137,7 +137,7 @@ mod tests {
     /// An unreadable slot counts as a gap, so nothing else would show a changed format.
     #[test]
     fn the_samples_of_a_released_file_are_read_and_keep_their_slots() {
-        for level in 8..=10 {
+        for level in 8..=11 {
             let released = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/released/{level}/usage"));
             let samples = DETAILED.read(&released, 0..u64::MAX);
             assert!(

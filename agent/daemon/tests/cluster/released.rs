@@ -10,7 +10,7 @@ use std::process::Command as Process;
 use blixard_cluster::store::{Loaded, Store, read_backup};
 use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
-use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Table};
+use blixard_core::state::{MAX_LISTED_MANIFESTS, Owner, RolloutPhase, RowChange, State, StateLoader, Table};
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Enrollment;
 use blixard_daemon::volume_jobs::{JobDir, JobId, StopRequest};
@@ -37,7 +37,7 @@ const MAX_TICKS: u32 = 1_000;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 /// The feature levels whose fixtures `tests/upgrade/record.py` has written.
-const RECORDED_LEVELS: RangeInclusive<u64> = 7..=10;
+const RECORDED_LEVELS: RangeInclusive<u64> = 7..=11;
 
 /// Returns the fixture directory of each release.
 fn releases() -> Vec<PathBuf> {
@@ -214,6 +214,9 @@ fn assert_recorded_state(state: &State, level: u64) {
         assert_level_10_features(state);
         expected.push("post-0");
     }
+    if level >= 11 {
+        assert_level_11_features(state);
+    }
     expected.sort_unstable();
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
     assert_eq!(names, expected);
@@ -263,6 +266,16 @@ fn assert_level_10_features(state: &State) {
     assert!(state.holders().contains_key(&public));
 }
 
+/// A history that has kept the hosts' manifest beyond the listed ones, and a user's manifest that a host has since declared.
+fn assert_level_11_features(state: &State) {
+    let history: Vec<_> = state.manifests().values().collect();
+    assert_eq!(history.len(), 1 + MAX_LISTED_MANIFESTS);
+    let [of_hosts, of_users @ .., amended] = &history[..] else { panic!("the history is too short") };
+    assert!(state.is_earlier_manifest(of_hosts.hash) && of_hosts.differences.is_empty());
+    assert!(of_users.iter().all(|record| record.is_undeclared));
+    assert!(!of_hosts.is_undeclared && !amended.is_undeclared);
+}
+
 #[test]
 fn servers_and_the_backups_since_level_6_keep_all_data() {
     recover(&release_of(6), assert_level_6_state);
@@ -307,9 +320,15 @@ fn the_files_of_a_host_of_level_6_are_read() {
 
 /// An unreadable record counts as missing, and an unreadable renewal ends its test copy.
 #[test]
-fn the_volume_jobs_of_level_10_keep_their_records_renewals_and_stop_requests() {
-    let directory = release_of(10).join("run/jobs");
-    let jobs = JobDir::new(&RunDir::new(&directory));
+fn released_volume_jobs_keep_their_records_renewals_and_stop_requests() {
+    for level in 10..=*RECORDED_LEVELS.end() {
+        assert_recorded_jobs(&release_of(level).join("run/jobs"));
+    }
+}
+
+/// Asserts that a run directory has the jobs that `tests/upgrade/record.py` has started.
+fn assert_recorded_jobs(directory: &Path) {
+    let jobs = JobDir::new(&RunDir::new(directory));
     let mut copies = Vec::new();
     for file in std::fs::read_dir(directory.join("volume-jobs")).unwrap().map(Result::unwrap) {
         let name = file.file_name().into_string().unwrap();

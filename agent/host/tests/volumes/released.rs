@@ -1,4 +1,4 @@
-//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 to 10.
+//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 to 11.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,19 +8,22 @@ use std::process::Command;
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
+use blixard_host::confinement::{Gap, gaps_of};
 use blixard_host::guest_monitor::guest_io::IoRecord;
 use blixard_host::guest_monitor::image::ImageFault;
 use blixard_host::net::exchange;
 use blixard_host::run_dir::{self, InstalledVm, RunDir, RunRecord};
-use blixard_host::trial::{self, Plan, Report};
+use blixard_host::runner::Runner;
+use blixard_host::runner::data_directories::DataDirectory;
+use blixard_host::trial::{self, Plan, Report, Symptom, Test};
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::backup_history::BackupSchedule;
+use blixard_host::volumes::backup_history::{BackupSchedule, LatestBackup};
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::progress::Progress;
 use blixard_host::{migration, relay};
 use blixard_model::command::InstancePhase;
 use blixard_model::network;
-use blixard_model::types::{InstanceId, Timestamp};
+use blixard_model::types::{InstanceId, Need, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -30,7 +33,7 @@ use tokio::net::UnixListener;
 
 /// Returns the fixture directory of each release from this feature level on.
 fn releases_since(level: u8) -> impl Iterator<Item = PathBuf> {
-    (level..=10).map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/released/{level}")))
+    (level..=11).map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/released/{level}")))
 }
 
 fn mail() -> InstanceId {
@@ -140,6 +143,13 @@ fn a_released_note_keeps_its_orderly_stop_and_its_boot_test() {
     }
 }
 
+/// No recorded host has disks that take turns.
+#[test]
+fn the_absent_backups_of_level_11_keep_their_field() {
+    let latest = json!({ "name": "b", "sequence": 2, "vanished": null, "absent": ["a"] });
+    assert_keeps_fields::<LatestBackup>(&latest, "the latest backup");
+}
+
 #[test]
 fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
     for release in releases_since(7) {
@@ -155,6 +165,56 @@ fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
         assert_round_trip::<migration::MigrationHold>(&target.vm_hold(&mail()));
         assert_eq!(source.relay_primaries(), [mail()]);
     }
+}
+
+/// An unreadable list counts as empty, which would hide a gap from `blixard doctor`, or show a VM the secrets of others.
+#[test]
+fn the_released_files_of_confinement_keep_their_paths_and_fields() {
+    for release in releases_since(11) {
+        let host = RunDir::new(release.join("run/network"));
+        assert_round_trip::<BTreeSet<Need>>(&host.needs());
+        for instance in ["router-0", "shop-0"].map(|name| name.parse().unwrap()) {
+            assert_round_trip::<Vec<Gap>>(&host.vm_gaps(&instance));
+            assert!(!gaps_of(&host, &instance).contains(&Gap::OlderRelease), "{instance}");
+        }
+    }
+}
+
+/// No recorded VM has a gap.
+#[test]
+fn the_gaps_of_level_11_keep_their_names() {
+    let gaps = json!([
+        "older-release",
+        { "files": "why" },
+        "processes",
+        "signals",
+        "taps",
+        { "unknown-paths": "no-script" },
+        { "unknown-paths": { "program": "curl" } },
+        { "unknown-paths": { "text": "$HOME" } },
+        { "unknown-paths": { "format": "data.qcow2" } },
+        { "unknown-paths": { "late": "/run/late" } },
+        { "unknown-paths": "too-many" },
+        { "directory": "/srv" },
+        "unresponsive",
+        "user-networking",
+    ]);
+    assert_keeps_fields::<Vec<Gap>>(&gaps, "all gaps");
+}
+
+/// An update compares the list of the running system, which an earlier release may have built.
+#[test]
+fn the_data_directories_of_a_runner_of_level_11_are_read() {
+    let runner = tempfile::tempdir().unwrap();
+    let list = r#"#: directory {"configured":true,"path":"/var/lib/db","persistent":true,"unit":"db.service"}"#;
+    run_dir::write_bytes(&runner.path().join("bin/blixard-data-directories"), list.as_bytes()).unwrap();
+    let expected = DataDirectory {
+        unit: "db.service".to_owned(),
+        path: "/var/lib/db".to_owned(),
+        persistent: true,
+        configured: true,
+    };
+    assert_eq!(Runner::new(runner.path()).data_directories(), Some(vec![expected]));
 }
 
 #[test]
@@ -210,9 +270,11 @@ fn the_released_files_of_a_guest_from_a_disk_image_keep_their_paths_and_fields()
 /// A job outlives a switch, and then starts a sandbox of another release.
 #[test]
 fn the_released_messages_of_a_test_copy_keep_their_fields() {
-    for release in releases_since(10) {
-        assert_round_trip::<Plan>(&release.join("trial/plan.json"));
-        for line in fs::read_to_string(release.join("trial/reports.jsonl")).unwrap().lines() {
+    let copies = releases_since(10).map(|release| release.join("trial"));
+    let boot_tests = releases_since(11).map(|release| release.join("boot-test"));
+    for messages in copies.chain(boot_tests) {
+        assert_round_trip::<Plan>(&messages.join("plan.json"));
+        for line in fs::read_to_string(messages.join("reports.jsonl")).unwrap().lines() {
             assert_keeps_fields::<Report>(&serde_json::from_str(line).unwrap(), "a recorded report");
         }
     }
@@ -220,6 +282,37 @@ fn the_released_messages_of_a_test_copy_keep_their_fields() {
     let unrecorded =
         json!(["Unchecked", { "Waiting": "why" }, { "Unready": failure }, { "Exited": failure }, { "Aborted": "why" }]);
     assert_keeps_fields::<Vec<Report>>(&unrecorded, "the reports of a copy that does not become ready");
+}
+
+/// The recorded boot test passes, and has nothing to excuse or migrate.
+#[test]
+fn the_messages_of_a_rehearsal_of_level_11_keep_their_fields() {
+    let directory = json!({ "unit": "db.service", "path": "/db/17", "visible_at": "/db/17", "successors": ["/db/18"] });
+    let test = json!({
+        "excused_units": ["acme.service"],
+        "grace": { "secs": 5, "nanos": 0 },
+        "replaced_directories": [directory],
+    });
+    assert_keeps_fields::<Test>(&test, "a test");
+
+    let failure = json!({ "reason": "why", "symptom": "Stuck", "detail": "a line", "units": [], "log": [] });
+    let reports =
+        json!([{ "ReadyDespite": ["acme.service"] }, { "NotShutDown": "kernel-panic" }, { "Exited": failure }]);
+    assert_keeps_fields::<Vec<Report>>(&reports, "the reports of a rehearsal");
+
+    let symptoms = json!([
+        "NoStart",
+        { "Exit": { "status": 256, "cause": "kernel-panic" } },
+        "OutOfMemory",
+        "Stuck",
+        { "Check": "NoResponse" },
+        { "Check": "InvalidResponse" },
+        { "Check": { "HttpStatus": 500 } },
+        { "Check": { "ExitStatus": 1 } },
+        { "Check": "Units" },
+        "DataLeftBehind",
+    ]);
+    assert_keeps_fields::<Vec<Symptom>>(&symptoms, "all symptoms");
 }
 
 #[tokio::test]

@@ -535,7 +535,10 @@ mod tests {
     /// Without this field a copy is only compared, so nothing else would show a changed format.
     #[test]
     fn the_closed_state_of_a_released_copy_is_read() {
-        let json = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/10/stopped/copy.json")).unwrap();
-        assert!(serde_json::from_slice::<Encoded>(&json).unwrap().stored.closed.is_some());
+        for level in 10..=11 {
+            let path = format!("{}/../tests/released/{level}/stopped/copy.json", env!("CARGO_MANIFEST_DIR"));
+            let encoded: Encoded = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+            assert!(encoded.stored.closed.is_some(), "level {level}");
+        }
     }
 }

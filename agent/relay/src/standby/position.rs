@@ -67,3 +67,17 @@ fn read(file: &File) -> io::Result<Position> {
     let [attempt, syncs] = numbers.map(u64::from_be_bytes);
     Ok(Position { attempt: Attempt(attempt), syncs })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Any 16 bytes are a position, so nothing else would show a changed format.
+    #[test]
+    fn a_released_position_keeps_its_value_and_its_bytes() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/11/stopped/position");
+        let position = read(&File::open(path).unwrap()).unwrap();
+        assert_eq!(position, Position { attempt: Attempt(385), syncs: 9 });
+        assert_eq!(encode(position), std::fs::read(path).unwrap());
+    }
+}

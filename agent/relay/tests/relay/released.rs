@@ -1,4 +1,4 @@
-//! Compatibility with the relays of the releases with feature levels 7 to 10: their messages, and their copies on disk.
+//! Compatibility with the relays of the releases with feature levels 7 to 11: their messages, and their copies on disk.
 
 use std::fmt::Debug;
 use std::fs;
@@ -79,7 +79,7 @@ fn the_durability_of_a_copy_keeps_its_released_bytes() {
 }
 
 #[test]
-fn a_proof_is_invisible_to_a_released_primary_and_absent_from_a_released_standby() {
+fn a_proof_is_invisible_to_a_primary_and_absent_from_a_standby_before_level_11() {
     let proof = Proof { position: Position { attempt: Attempt(300), syncs: 7 }, closed: None };
     let payload = Receipt::encode(Durability::Synced(2), proof);
     assert_eq!(payload, [1, 2, 0xac, 2, 7, 0]);
@@ -88,6 +88,15 @@ fn a_proof_is_invisible_to_a_released_primary_and_absent_from_a_released_standby
     assert_eq!(Receipt::decode(&payload).proof, Some(proof));
     assert_eq!(Receipt::decode(&[1, 2]), Receipt { durability: Some(Durability::Synced(2)), proof: None });
     assert_eq!(Receipt::decode(&[]), Receipt::default());
+}
+
+/// Level 11 appends a proof to the durability.
+#[test]
+fn the_proof_of_a_closed_copy_keeps_its_released_bytes() {
+    let proof = Proof { position: Position { attempt: Attempt(300), syncs: 7 }, closed: Some([9; 16]) };
+    let released = [&[2, 0xac, 2, 7, 1][..], &[9; 16]].concat();
+    assert_eq!(Receipt::encode(Durability::Closed, proof), released);
+    assert_eq!(Receipt::decode(&released), Receipt { durability: Some(Durability::Closed), proof: Some(proof) });
 }
 
 /// Both relays derive this name, and it is stored across a reboot into another release.
@@ -123,7 +132,7 @@ fn the_messages_of_a_migration_keep_their_released_bytes() {
 
 #[test]
 fn a_released_copy_is_restored_from_its_undo_log_and_promoted() {
-    for level in 7..=10 {
+    for level in 7..=11 {
         restore_and_promote(&Path::new(RELEASES).join(format!("{level}/standby.tar.gz")));
     }
 }
