@@ -1,6 +1,6 @@
 //! Compatibility of the files that an operator or the NixOS module writes: config.toml and manifest.json.
 //!
-//! Each line of their files in `released/` is a TOML key with a valid value. It must parse together with the lines
+//! Each line of their files in `interfaces/` is a TOML key with a valid value. It must parse together with the lines
 //! marked `# always`. A line marked `# default` must not change the result.
 
 use std::path::Path;
