@@ -36,28 +36,41 @@ class Robot(BaseHTTPRequestHandler):
     active = None
     seconds = 0
     is_locked = False
+    allows_reads = True
+    failed_logins = 0
     switches = ()
 
     def do_GET(self):
-        is_known = self.headers["Authorization"] == "Basic " + base64.b64encode(LOGIN.encode()).decode()
-        self.respond(200 if is_known and self.path == f"/failover/{PUBLIC}" else 401)
+        if not self.is_logged_in():
+            return self.respond(401, "UNAUTHORIZED")
+        return self.respond(200) if Robot.allows_reads else self.respond(403, "RATE_LIMIT_EXCEEDED")
 
     def do_POST(self):
         server = self.rfile.read(int(self.headers["Content-Length"])).decode().removeprefix("active_server_ip=")
-        if Robot.is_locked or server == Robot.active:
-            return self.respond(409)
+        if not self.is_logged_in():
+            return self.respond(401, "UNAUTHORIZED")
+        if Robot.is_locked:
+            return self.respond(409, "FAILOVER_LOCKED")
+        if server == Robot.active:
+            return self.respond(409, "FAILOVER_ALREADY_ROUTED")
         threading.Event().wait(Robot.seconds)
         began = time.monotonic()
         run("ip", "route", "replace", PUBLIC, "via", server)
         Robot.active, Robot.switches = server, (*Robot.switches, (began, time.monotonic()))
         return self.respond(200)
 
-    def respond(self, code):
+    def is_logged_in(self):
+        is_known = self.headers["Authorization"] == "Basic " + base64.b64encode(LOGIN.encode()).decode()
+        Robot.failed_logins += not is_known
+        return is_known and self.path == f"/failover/{PUBLIC}"
+
+    def respond(self, code, error=None):
+        body = {"error": {"status": code, "code": error}} if error else {"failover": {"active_server_ip": Robot.active}}
         # A holder abandons its call when the address is assigned again, as it is when only two servers remain.
         with suppress(ConnectionError):
             self.send_response(code)
             self.end_headers()
-            self.wfile.write(json.dumps({"failover": {"active_server_ip": Robot.active}}).encode())
+            self.wfile.write(json.dumps(body).encode())
 
     def log_message(self, *_):
         pass
@@ -142,6 +155,16 @@ with subtest("the proxy serves a LAN's address and a provider's"):
     wait_until_settled()
     assert "app-" in request(PUBLIC, 80)
 
+with subtest("the recipe tries a wrong login only once, and accepts an existing route that it may not read"):
+    def run_recipe(login):
+        return routed_host().execute(f"""echo 'user = "{login}"' > /root/login
+                                         CREDENTIALS_DIRECTORY=/root BLIXARD_ADDRESS={PUBLIC} /opt/route""")[0]
+
+    assert [run_recipe("user:wrong"), Robot.failed_logins] == [77, 1]
+    Robot.allows_reads = False
+    assert run_recipe(LOGIN) == 0
+    Robot.allows_reads = True
+
 with subtest("the proxy stops using a replica that is unready"):
     def responses():
         return str([request(FLOATING, 80) for _ in range(30)])
@@ -185,7 +208,7 @@ with subtest("a rolling update loses no request"), without_losses():
 with subtest("a provider's error fails a drain and halts a rolling reboot, and the host keeps serving"), without_losses():
     Robot.is_locked, host = True, routed_host()
     error = alpha.fail(f"blixard node drain {host.name} --yes 2>&1", timeout=MAX_WAIT)
-    assert f"cannot get {PUBLIC} from its provider: the program has exited with status 22" in error, error
+    assert f"cannot get {PUBLIC} from its provider: the program has exited with status 1" in error, error
     alpha.succeed(f"blixard node reboot {host.name} --yes")
     halted = wait_for("the halt", lambda: status(alpha)["reboots"], lambda reboots: reboots["halted"])
     assert "from its provider" in halted["reason"]
@@ -195,8 +218,9 @@ with subtest("a provider's error fails a drain and halts a rolling reboot, and t
     assert routed_host() is not host
     alpha.succeed(f"blixard node uncordon {host.name}")
 
-with subtest("a rolling reboot behind a slow provider loses no request"), without_losses():
+with subtest("a rolling reboot behind a slow provider that refuses reads loses no request"), without_losses():
     Robot.seconds = 20
+    Robot.allows_reads = False
     threads = [threading.Thread(target=power_on_again, args=[host], daemon=True) for host in hosts]
     for thread in threads:
         thread.start()
@@ -207,6 +231,7 @@ with subtest("a rolling reboot behind a slow provider loses no request"), withou
 
 with subtest("a host is removed only once its provider has switched"), without_losses(wait_for_removal):
     Robot.seconds = 3
+    Robot.allows_reads = True
     if routed_host() is alpha:
         alpha.succeed("blixard node drain alpha --yes", "blixard node uncordon alpha", timeout=2 * MAX_WAIT)
     wait_until_settled()
