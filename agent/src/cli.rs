@@ -57,7 +57,7 @@ impl Cli {
         let matches = command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
         let subcommands = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
         let json = subcommands.clone().any(|(_, matches)| matches!(matches.try_get_one("json"), Ok(Some(&true))));
-        let layout = subcommands.clone().last().map(|(_, matches)| Layout::of(matches)).unwrap_or_default();
+        let layout = subcommands.clone().last().map_or_default(|(_, matches)| Layout::of(matches));
         let name = subcommands.map(|(subcommand, _)| subcommand).collect::<Vec<_>>().join(" ");
         Self { name, json, layout, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(error)) }
     }

@@ -150,7 +150,7 @@ fn adds_harm(shown: Option<&OperationPlan>, latest: &OperationPlan) -> bool {
         let stops = plan.steps.iter().filter(|step| [PlanStep::STOP, PlanStep::DOWN].contains(&step.action.as_str()));
         stops.map(|step| &step.instance).chain(&plan.warnings).collect()
     }
-    !harm(latest).is_subset(&shown.map(harm).unwrap_or_default())
+    !harm(latest).is_subset(&shown.map_or_default(harm))
 }
 
 /// Asks whether to proceed. Anything but a line with `y` or `yes` declines, including the end of input.

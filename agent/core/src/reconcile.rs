@@ -311,7 +311,7 @@ pub struct KnownAttempts {
 
 impl KnownAttempts {
     fn failure(&self, name: &str) -> String {
-        let message = self.failures.get(name).map(String::as_str).unwrap_or_default();
+        let message = self.failures.get(name).map_or_default(String::as_str);
         message.chars().take(MAX_MESSAGE_CHARS).collect()
     }
 

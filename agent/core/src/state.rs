@@ -431,7 +431,7 @@ impl State {
     }
     /// Returns the cluster settings of the current manifest.
     pub fn settings(&self) -> ClusterSettings {
-        self.manifest_outline().map(|manifest| manifest.cluster).unwrap_or_default()
+        self.manifest_outline().map_or_default(|manifest| manifest.cluster)
     }
     /// Returns the hosts that the current manifest declares.
     pub fn declared_nodes(&self) -> &BTreeMap<NodeName, DeclaredNode> {
@@ -458,7 +458,7 @@ impl State {
     pub fn desired_spec(&self, instance: &InstanceId) -> Option<VmSpec> {
         let spec = self.declaring_vm(instance).filter(|vm| vm.running).map(|vm| vm.spec)?;
         let Some(rollout) = self.rollouts.get(&instance.vm) else { return Some(spec) };
-        let replica_phase = self.instances.get(instance).map(Instance::replica_phase).unwrap_or_default();
+        let replica_phase = self.instances.get(instance).map_or_default(Instance::replica_phase);
         Some(rollout.spec(&spec, instance.replica, replica_phase).clone())
     }
 

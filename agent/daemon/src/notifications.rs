@@ -108,10 +108,7 @@ impl Notifier {
                     delivery::ping(self.settings.heartbeat.as_ref().expect("only the heartbeat is no target")).await
                 }
             };
-            proto::NotificationResult {
-                error: result.err().map(|failure| failure.to_string()).unwrap_or_default(),
-                ..listed
-            }
+            proto::NotificationResult { error: result.err().map_or_default(|failure| failure.to_string()), ..listed }
         };
         join_all(self.list().into_iter().map(try_one)).await
     }

@@ -225,7 +225,7 @@ fn guest_locator(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestAccess 
 /// Saves a value for the next agent. The checks of this agent do not depend on it. A host without a run directory has
 /// empty paths.
 fn save(path: &Path, value: &impl Serialize) {
-    if !path.as_os_str().is_empty()
+    if !path.is_empty()
         && let Err(error) = run_dir::write(path, value)
     {
         tracing::debug!(error = blixard_sys::error_chain(&error), "cannot save the state of a health check");

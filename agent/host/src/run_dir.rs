@@ -202,7 +202,7 @@ pub struct RunRecord {
 /// Parses the instance or task id from the name of its unit file or exit record.
 pub fn owner<T: std::str::FromStr>(file_name: &str) -> Option<T> {
     let stem = file_name.strip_suffix(".json")?;
-    stem.strip_suffix(EXIT_SUFFIX).unwrap_or(stem).parse().ok()
+    stem.trim_suffix(EXIT_SUFFIX).parse().ok()
 }
 
 /// Reads a JSON file. Returns `None` if the file does not exist.

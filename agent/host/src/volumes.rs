@@ -305,7 +305,7 @@ impl VolumeDir {
     /// `Read`.
     pub fn images(&self, name: &str) -> Result<Option<BTreeSet<String>>, VolumesError> {
         // Staged volumes have the declaration of the instance that they are for.
-        let note = self.read_note(name.strip_prefix(staging::STAGED_PREFIX).unwrap_or(name));
+        let note = self.read_note(name.trim_prefix(staging::STAGED_PREFIX));
         self.images_of(name, note.as_ref(), None)
     }
 

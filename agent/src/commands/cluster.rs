@@ -183,7 +183,7 @@ async fn resume_failover(options: &WriteOptions) -> CliResult {
 /// Transfers leadership to the server `name`, or to the fastest server.
 async fn transfer_leader(name: Option<&NodeName>, options: &WriteOptions) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::TransferLeaderRequest { name: name.map(ToString::to_string).unwrap_or_default() };
+    let request = proto::TransferLeaderRequest { name: name.map_or_default(ToString::to_string) };
     let leader = client.transfer_leader(request).await.map_err(CliError::Rpc)?.into_inner().leader;
     options.output.print_result(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
 }

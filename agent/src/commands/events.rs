@@ -114,7 +114,7 @@ async fn read(args: &EventsArgs, since: u64, after: &mut u64, last_contact: &mut
         follow: *follow,
         newest: 0,
         vm: vm.clone().unwrap_or_default(),
-        node: node.as_ref().map(ToString::to_string).unwrap_or_default(),
+        node: node.as_ref().map_or_default(ToString::to_string),
         freshness: options.freshness().into(),
     };
     let mut replies = client.events(request).await.map_err(CliError::Rpc)?.into_inner();

@@ -45,7 +45,7 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
     for subcommand in command.get_subcommands() {
         write_pages(subcommand, directory)?;
     }
-    let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    let examples = command.get_after_long_help().map_or_default(ToString::to_string);
     let command = command.clone().after_long_help(None::<&'static str>);
     let page = Man::new(command.subcommand_help_heading("COMMANDS").subcommand_value_name("command"));
     let page = page.source(format!("{NAME} {}", env!("CARGO_PKG_VERSION")));

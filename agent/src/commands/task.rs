@@ -171,7 +171,7 @@ pub async fn run(command: TaskCommand) -> CliResult {
 
     match command {
         TaskCommand::Run { name, task, wait, options: WriteOptions { output, .. } } => {
-            let request = task.request(name.map(String::from).unwrap_or_default(), None);
+            let request = task.request(name.map_or_default(String::from), None);
             let name = client.run_task(request).await.map_err(CliError::Rpc)?.into_inner().task;
             if !wait.waits() {
                 return output.print_result(&name, || serde_json::json!({ "task": name }));

@@ -149,7 +149,7 @@ pub async fn top(args: &TopArgs) -> CliResult {
         for row in hosts.iter_mut().chain(&mut vms) {
             let (host, instance) = row.node.as_ref().map_or((&row.name, ""), |host| (host, &row.name));
             let series = recorded.get(host).and_then(|all| all.iter().find(|series| series.instance == instance));
-            row.recorded = series.and_then(|series| series.samples.last()).map(Recorded::from).unwrap_or_default();
+            row.recorded = series.and_then(|series| series.samples.last()).map_or_default(Recorded::from);
         }
         hosts.sort_by(|a, b| args.sort.compare(a, b));
         vms.sort_by(|a, b| args.sort.compare(a, b));
@@ -199,7 +199,7 @@ async fn recorded(client: &Client, sample: &Sample) -> BTreeMap<String, Vec<prot
             let range = proto::UsageRange::Now.into();
             let request = proto::ReadUsageRequest { host: host.clone(), instance: String::new(), range };
             let reply = tokio::time::timeout(SAMPLE_INTERVAL, client.read_usage(request)).await;
-            (host, reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().series).unwrap_or_default())
+            (host, reply.ok().and_then(Result::ok).map_or_default(|reply| reply.into_inner().series))
         }
     };
     let hosts = sample.iter().filter(|(_, reply)| reply.is_ok()).map(|(host, _)| host);

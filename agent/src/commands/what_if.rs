@@ -94,7 +94,7 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
         WhatIfCommand::Add { name, like, cpus, memory, disk, label, options } => {
             let host = proto::NewHost {
                 name: name.to_string(),
-                like: like.map(|like| like.to_string()).unwrap_or_default(),
+                like: like.map_or_default(|like| like.to_string()),
                 cpus,
                 memory_mib: memory,
                 disk_mib: disk,

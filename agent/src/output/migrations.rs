@@ -23,7 +23,7 @@ pub fn outcome(last: &proto::LastMigration) -> String {
     if !last.error.is_empty() {
         return format!("failed: {}", last.error.replace('\n', "; "));
     }
-    let pause = last.pause_ms.map(|pause_ms| format!(", and paused the guest for {pause_ms} ms")).unwrap_or_default();
+    let pause = last.pause_ms.map_or_default(|pause_ms| format!(", and paused the guest for {pause_ms} ms"));
     format!("took {}.{} s{pause}", last.total_ms / 1000, last.total_ms % 1000 / 100)
 }
 

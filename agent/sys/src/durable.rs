@@ -69,7 +69,7 @@ pub fn sync_directory(directory: &Path) -> io::Result<()> {
 /// # Errors
 /// As [`sync_directory`].
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    sync_directory(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+    sync_directory(path.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new(".")))
 }
 
 #[cfg(test)]

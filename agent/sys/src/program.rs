@@ -96,7 +96,7 @@ pub fn run_tool_within(command: &mut Command, input: &str, timeout: Duration) ->
         let stderr = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
         return Err(io::Error::other(format!("`{line}` failed: {stderr}")));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ impl Host {
         let is_listed = servers.iter().any(|server| server.starts_with(&format!("{name}@")));
         let reached = if is_listed { String::new() } else { format!("address = \"{address}\"\n") };
         let manifest_table = if self.manifest().exists() {
-            let authority = authority.map(|is_set| format!("authority = {is_set}\n")).unwrap_or_default();
+            let authority = authority.map_or_default(|is_set| format!("authority = {is_set}\n"));
             format!("[manifest]\npath = \"{dir}/manifest.json\"\n{authority}")
         } else {
             String::new()

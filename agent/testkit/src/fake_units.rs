@@ -224,7 +224,7 @@ impl FakeUnits {
         let id = name.parse().unwrap();
         wait_for("the task's unit", async || {
             let observed = self.state().observed.clone();
-            observed.tasks.contains_key(&id).then_some(()).ok_or_else(|| format!("{observed:?}"))
+            observed.tasks.contains_key(&id).ok_or_else(|| format!("{observed:?}"))
         })
         .await;
         self.change(|state| {

@@ -124,7 +124,7 @@ fn spelling(argument: &Arg) -> String {
 
 fn row(argument: &Arg) -> String {
     let takes_values = argument.get_action().takes_values();
-    let short = argument.get_short().map(|short| format!(", `-{short}`")).unwrap_or_default();
+    let short = argument.get_short().map_or_default(|short| format!(", `-{short}`"));
     let help = argument.get_long_help().or_else(|| argument.get_help()).expect("each has one").to_string();
     // clap cannot express a default that depends on other arguments, so the help text states it.
     let (help, text) = help.strip_suffix(']').and_then(|help| help.split_once(" [default: ")).unwrap_or((&help, ""));

@@ -126,7 +126,7 @@ fn lexeme(rest: &str, before: char) -> (usize, bool, bool) {
         return (rest.find("*/").map_or(rest.len(), |end| end + 2), false, true);
     }
     if starts_word
-        && let Some(raw) = rest.strip_prefix('b').unwrap_or(rest).strip_prefix('r')
+        && let Some(raw) = rest.trim_prefix('b').strip_prefix('r')
         && let Some((hashes, _)) = raw.split_once('"')
         && hashes.chars().all(|c| c == '#')
     {

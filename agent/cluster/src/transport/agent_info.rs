@@ -19,7 +19,7 @@ pub fn decode(agent: Option<proto::Agent>) -> AgentInfo {
         supported_level: Level(understands),
         awaited_level: (awaits > 0).then_some(Level(awaits)),
     };
-    agent.map(decode).unwrap_or_default()
+    agent.map_or_default(decode)
 }
 
 pub fn encode_pending_upgrade(

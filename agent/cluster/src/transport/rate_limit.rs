@@ -136,7 +136,7 @@ impl RateLimiter {
         // An address that has exhausted its own attempts does not consume the global budget.
         let allowed =
             own.join_attempts.try_add(MAX_JOIN_ATTEMPTS.1, now) && all.join_attempts.try_add(MAX_JOIN_ATTEMPTS.0, now);
-        if allowed { Ok(()) } else { Err(LimitExceeded::JoinAttempts) }
+        allowed.ok_or(LimitExceeded::JoinAttempts)
     }
 
     /// Refunds the last attempt from `remote`, which has succeeded.

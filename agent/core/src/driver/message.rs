@@ -96,7 +96,7 @@ pub(super) fn validate_snapshot<S: Storage>(message: &Message, raft: &Raft<S>) -
 }
 
 fn check(condition: bool, reason: &'static str) -> CheckResult {
-    if condition { Ok(()) } else { Err(reason) }
+    condition.ok_or(reason)
 }
 
 /// Returns the message's type, if it is a type that servers send to each other.

@@ -67,7 +67,7 @@ pub struct Install {
 pub fn announced_snapshot(message: &Message) -> Option<Checkpoint> {
     let metadata = message.snapshot.as_ref()?.metadata.as_ref()?;
     let position = Position { index: metadata.index, term: metadata.term };
-    let membership = metadata.conf_state.as_ref().map(Membership::from_raft).unwrap_or_default();
+    let membership = metadata.conf_state.as_ref().map_or_default(Membership::from_raft);
     (message.msg_type == i32::from(MessageType::MsgSnapshot)).then_some(Checkpoint { position, membership })
 }
 

@@ -140,7 +140,7 @@ impl Reporter<'_> {
     fn vm_message(&self, id: &InstanceId, placement: &Placement, phase: InstancePhase, failure: String) -> String {
         let observed = self.observed;
         match phase {
-            InstancePhase::Unready => observed.unready.get(id).map(|unready| unready.why.clone()).unwrap_or_default(),
+            InstancePhase::Unready => observed.unready.get(id).map_or_default(|unready| unready.why.clone()),
             InstancePhase::Paused => match observed.disk_faults.get(id) {
                 Some(DiskFault::Full) if self.reports_pauses() => DISK_FULL.to_owned(),
                 Some(DiskFault::Failing) if self.reports_pauses() => DISK_FAILING.to_owned(),
@@ -148,7 +148,7 @@ impl Reporter<'_> {
             },
             // The error of an earlier failed start no longer applies.
             InstancePhase::Running => {
-                observed.faults.get(id).map(|fault| fault.chars().take(MAX_MESSAGE_CHARS).collect()).unwrap_or_default()
+                observed.faults.get(id).map_or_default(|fault| fault.chars().take(MAX_MESSAGE_CHARS).collect())
             }
             InstancePhase::Starting if failure.is_empty() => starts::reason(id, placement, observed, self.attempts),
             InstancePhase::Ended(exit) => exits::message(self.state, placement, exit).unwrap_or(failure),

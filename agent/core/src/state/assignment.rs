@@ -46,7 +46,7 @@ pub enum AssignmentError {
 impl State {
     /// Returns the priority of a VM. An assignment has it for the VMs that are placed on its node.
     pub fn priority_of(&self, name: &VmName) -> Priority {
-        self.vm(name).map(|vm| vm.spec.priority).unwrap_or_default()
+        self.vm(name).map_or_default(|vm| vm.spec.priority)
     }
 
     /// Returns the assignment of `node`. `applied` is the index of the last entry applied to this state.

@@ -88,7 +88,7 @@ impl State {
 
     /// Ends the assignments whose release `node` has registered.
     pub(super) fn confirm_releases(&mut self, node: NodeId) {
-        let released = self.service_report(node).map(|report| report.released.clone()).unwrap_or_default();
+        let released = self.service_report(node).map_or_default(|report| report.released.clone());
         self.free_floating(node, |holder| holder.is_releasing && released.contains(&holder.attempt));
     }
 

@@ -160,7 +160,7 @@ impl<K: Ord + Clone> ResourceLedger<K> {
     }
 
     fn used(&self, node: NodeId) -> Resources {
-        self.nodes.get(&node).map(|account| account.used).unwrap_or_default()
+        self.nodes.get(&node).map_or_default(|account| account.used)
     }
 
     fn on(&self, node: NodeId) -> impl Iterator<Item = &K> {
@@ -181,7 +181,7 @@ impl State {
         self.nodes.iter().map(move |(&node, member)| {
             while accounts.next_if(|(other, _)| **other < node).is_some() {}
             let account = accounts.next_if(|(other, _)| **other == node);
-            (node, member, self.used_with(node, account.map(|(_, account)| account.used).unwrap_or_default()))
+            (node, member, self.used_with(node, account.map_or_default(|(_, account)| account.used)))
         })
     }
 
@@ -497,7 +497,7 @@ impl Indexes {
         must_evacuate: bool,
     ) {
         let placement = instance.and_then(|instance| instance.placement.as_deref());
-        let replica_phase = instance.map(Instance::replica_phase).unwrap_or_default();
+        let replica_phase = instance.map_or_default(Instance::replica_phase);
         let declared = vm.map(|vm| &vm.spec);
         let desired = match vm {
             Some(vm) if vm.running && usize::from(id.replica) < vm.spec.runners.len() => match rollout {

@@ -145,7 +145,7 @@ impl State {
         Directory {
             host_addresses: hosts.map(|(ip, owner)| (ip, self.nodes[&owner].name.clone())).collect(),
             lan_ranges: self.networks().values().flatten().copied().collect(),
-            anti_spoofing: self.manifest_outline().map(|manifest| manifest.anti_spoofing.clone()).unwrap_or_default(),
+            anti_spoofing: self.manifest_outline().map_or_default(|manifest| manifest.anti_spoofing.clone()),
             routers: routers.collect(),
             slot: self.nodes.get(&node).and_then(|own| own.slot),
             peers: others.filter_map(|other| Some((*other, self.peer(node, *other)?))).collect(),

@@ -359,7 +359,7 @@ fn all_instances(mut rows: Vec<(InstanceId, Instance)>, state: &State) -> BTreeM
         all.extend(std::iter::from_fn(|| rows.next_if(|(id, _)| id.vm < *name)));
         for id in vm.header::<VmHeader>().replicas().map(id) {
             let row = rows.next_if(|(row, _)| *row == id);
-            all.push((id, row.map(|(_, instance)| instance).unwrap_or_default()));
+            all.push((id, row.map_or_default(|(_, instance)| instance)));
         }
         let undeclared = std::iter::from_fn(|| rows.next_if(|(id, _)| id.vm == *name));
         all.extend(undeclared.map(|(row, instance)| (id(row.replica), instance)));

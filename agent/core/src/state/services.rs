@@ -199,7 +199,7 @@ impl State {
     /// Returns the hosts that may still send new connections to a replica that has left its service.
     pub fn hosts_delaying(&self, placement: &Placement) -> Vec<NodeId> {
         let departure = departure(placement).filter(|left| self.services().contains_key(&left.instance.vm));
-        departure.map(|departure| self.unconfirmed(&departure).collect()).unwrap_or_default()
+        departure.map_or_default(|departure| self.unconfirmed(&departure).collect())
     }
 
     /// Returns whether a replica has left its service, and some host may still wait for its open connections.
@@ -248,7 +248,7 @@ impl State {
             departures: self.departures().map(|(_, departure)| departure).collect(),
             stop_delays: self.stop_delays(node),
             holdings: self.floating_on(node).collect(),
-            epoch: self.nodes.get(&node).map(|member| member.lease.epoch).unwrap_or_default(),
+            epoch: self.nodes.get(&node).map_or_default(|member| member.lease.epoch),
         }
     }
 }

@@ -52,7 +52,7 @@ fn a_voter_campaigns_in_place_of_a_candidate_that_gives_up() {
     let mut voter = Replica::start(Settings::new(RaftId(1), 0), &log, checkpoint);
     let mut is_granted = |voter: &mut Replica, kind: MessageType, term| {
         voter.driver.step(Message { msg_type: kind.into(), from: 2, to: 1, term, ..Message::default() }).unwrap();
-        let mut sent = voter.next_batch().map(|batch| batch.send).unwrap_or_default();
+        let mut sent = voter.next_batch().map_or_default(|batch| batch.send);
         sent.extend(voter.persist(&mut log));
         sent.iter().any(|message| message.msg_type() == raft::vote_resp_msg_type(kind) && !message.reject)
     };

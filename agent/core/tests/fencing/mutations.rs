@@ -119,7 +119,7 @@ pub enum Mutation {
 impl Mutation {
     /// Mutates the initial state of a new cluster epoch.
     pub fn initial_state(self, before: &State, begun: State) -> State {
-        let phase = |node| before.nodes().get(&node).map(|member| member.lease.phase).unwrap_or_default();
+        let phase = |node| before.nodes().get(&node).map_or_default(|member| member.lease.phase);
         match self {
             Self::KeepsLeasesAfterRecovery => edited(&begun, Table::Leases, |key, lease: &mut Lease| {
                 lease.phase = phase(NodeId(u64::from_be_bytes(key.try_into().expect("the key is a node ID"))));
@@ -180,7 +180,7 @@ impl Mutation {
         }
         let reply = state.apply(index, Term(term), &last).answer.reply;
         if let (Command::Place { instance, .. }, Self::PlacesAsDeclared) = (&entry.command, self) {
-            let declared = state.declaring_vm(instance).map(|vm| vm.spec.failover).unwrap_or_default();
+            let declared = state.declaring_vm(instance).map_or_default(|vm| vm.spec.failover);
             *state = edited(state, Table::Placements, |key, of: &mut Instance| {
                 if key == instance.to_string().as_bytes()
                     && let Some(placement) = &mut of.placement

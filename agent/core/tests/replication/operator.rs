@@ -102,7 +102,7 @@ impl World {
 
     pub fn drain(&mut self, node: NodeId, volumes: DrainedVolumes) {
         let start = Forecast::new(self.state.clone(), self.applied, self.now());
-        let down = drain_plan(&start, &Drain { volumes, ..Drain::of(node) }).map(|plan| plan.down).unwrap_or_default();
+        let down = drain_plan(&start, &Drain { volumes, ..Drain::of(node) }).map_or_default(|plan| plan.down);
         self.log.push_back(Command::SetAvailability {
             node,
             availability: Availability::Draining,

@@ -208,7 +208,7 @@ impl World {
                 Command::RegisterNode { node, .. } => format!("RegisterNode {node}"),
                 command => format!("{command:?}"),
             };
-            format!("#{index} {command}{}", refusal.map(|why| format!(": refused: {why}")).unwrap_or_default())
+            format!("#{index} {command}{}", refusal.map_or_default(|why| format!(": refused: {why}")))
         });
         self.check_entry(&entry.command, before);
         if outcome.answer.reply.refusal().is_none() {

@@ -93,7 +93,7 @@ fn with_paused_guests(reason: &str, paused: &[String]) -> String {
         return reason.to_owned();
     }
     let ErrorText { message, hint } = ErrorText::parse(reason);
-    let hint = hint.map(|hint| format!("\nhint: {hint}")).unwrap_or_default();
+    let hint = hint.map_or_default(|hint| format!("\nhint: {hint}"));
     format!("{message}; guests paused until space is freed: {}{hint}", paused.join(", "))
 }
 

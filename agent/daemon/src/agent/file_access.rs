@@ -31,7 +31,7 @@ pub fn met(handle: &Handle, readable: &Readable, run_dir: &RunDir, can_reset: bo
 
 fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
     let info = state.nodes().get(&node).and_then(|node| node.info.as_ref());
-    info.map(|info| info.capabilities.clone()).unwrap_or_default()
+    info.map_or_default(|info| info.capabilities.clone())
 }
 
 /// Checks the files periodically and whenever the needs change, and publishes those for the launchers. Returns when the node stops.

@@ -209,7 +209,7 @@ impl Inbound for InboundHandler {
     }
 
     fn lagging(&self) -> Vec<NodeId> {
-        self.node.get().map(|(node, ..)| node.lagging()).unwrap_or_default()
+        self.node.get().map_or_default(|(node, ..)| node.lagging())
     }
 
     async fn api(&self, request: ApiRequest) -> ApiResponse {

@@ -169,7 +169,7 @@ fn examine(config: &Config, needed: Vec<String>, watchdog_timeout_seconds: u32) 
     let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
     taps.retain(|tap| !rules.has_antispoof_rules(tap));
     let network = proto::HostNetwork {
-        ruleset_fault: listing.as_ref().err().map(|error| format!("blixard-taps.service: {error}")).unwrap_or_default(),
+        ruleset_fault: listing.as_ref().err().map_or_default(|error| format!("blixard-taps.service: {error}")),
         unguarded_taps: taps,
         ipv6_macvtaps: devices::ipv6_macvtaps(classes, Path::new(devices::SYSCTLS)),
         private_filters: rules.private_filters(),
@@ -185,7 +185,7 @@ fn examine(config: &Config, needed: Vec<String>, watchdog_timeout_seconds: u32) 
         kvm: devices::has_kvm(),
         bridges: examine_bridges(config, needed, &rules),
         fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),
-        fsync_fault: writes.err().map(|error| error.to_string()).unwrap_or_default(),
+        fsync_fault: writes.err().map_or_default(|error| error.to_string()),
         network: Some(network),
         storage: Some(examine_storage(config)),
         confinement: Some(examine_confinement(config)),

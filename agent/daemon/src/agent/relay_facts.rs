@@ -16,7 +16,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn examine(run_dir: RunDir) -> proto::HostRelay {
     let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).ok().flatten();
-    let orders = file.map(|file| file.orders).unwrap_or_default();
+    let orders = file.map_or_default(|file| file.orders);
     let primaries = orders.values().filter_map(|order| match order {
         Order::Primary(order) => Some(order.with_successor()),
         Order::Standby(_) | Order::Install { .. } | Order::Remove { .. } => None,

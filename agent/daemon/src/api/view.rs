@@ -72,7 +72,7 @@ pub fn overview(state: &State, raft_status: &RaftStatus, routes: &provider_route
         rollouts,
         services,
         reboots: maintenance::reboots(state, &raft_status.lagging, clock),
-        shutdown: shutdown::phase(state).map(|phase| phase.to_string()).unwrap_or_default(),
+        shutdown: shutdown::phase(state).map_or_default(|phase| phase.to_string()),
         ..proto::StatusReply::default()
     };
     provider_routes::explain_reboot(&mut reply);
@@ -84,8 +84,8 @@ fn cluster(state: &State, raft_status: &RaftStatus) -> proto::Cluster {
     let leader = raft_status.leader.and_then(|raft| state.node_of_raft(raft));
     let renewal = state.cluster().and_then(|cluster| cluster.epoch_origin);
     proto::Cluster {
-        id: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
-        leader: leader.map(|(_, node)| node.name.to_string()).unwrap_or_default(),
+        id: state.cluster().map_or_default(|cluster| cluster.id.to_string()),
+        leader: leader.map_or_default(|(_, node)| node.name.to_string()),
         term: raft_status.term.0,
         quorum: raft_status.has_quorum(),
         servers: count(raft_status.voters.len()),
@@ -171,7 +171,7 @@ pub fn tokens(state: &State) -> Vec<proto::Token> {
         proto::Token {
             id: id.to_string(),
             state: shown.to_string(),
-            node: node.map(|node| state.name_of(node)).unwrap_or_default(),
+            node: node.map_or_default(|node| state.name_of(node)),
             created: token.created_at.0,
             expires: token.expires.0,
             role: token.role.map_or_else(String::new, |role| role.to_string()),

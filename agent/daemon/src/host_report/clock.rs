@@ -67,7 +67,7 @@ mod tests {
             ("corrected", &[100_000, 100_000], None),
         ] {
             check.update(&servers_ms.iter().map(|at| Offset::new(100_000, *at, 110_000)).collect::<Vec<_>>());
-            let message = check.problem(&"alpha".parse().unwrap()).map(|problem| problem.message).unwrap_or_default();
+            let message = check.problem(&"alpha".parse().unwrap()).map_or_default(|problem| problem.message);
             assert_eq!(["ahead of", "behind"].into_iter().find(|words| message.contains(words)), expected, "{case}");
         }
     }

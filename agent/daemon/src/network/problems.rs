@@ -170,7 +170,7 @@ fn of_service(host: &NodeName, vm: &VmName, fault: &ServiceFault) -> Problem {
                 "another program listens on port {}/{}{}",
                 port.port,
                 port.protocol,
-                port.address.map(|ip| format!(" of {ip}")).unwrap_or_default()
+                port.address.map_or_default(|ip| format!(" of {ip}"))
             ),
             format!("publish another port, or stop that program; `ss -lnp sport = {}` on {host} names it", port.port),
         ),

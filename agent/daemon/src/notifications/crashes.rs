@@ -48,7 +48,7 @@ impl Crash {
             return None;
         }
         let host = state.name_of(task.node?);
-        let name = task.spec.terms.name.as_ref().map(ToString::to_string).unwrap_or_default();
+        let name = task.spec.terms.name.as_ref().map_or_default(ToString::to_string);
         let title = if name.is_empty() { id.to_string() } else { format!("task {name} ({id})") };
         let cause = if task.aborted.is_some() { task.status_message() } else { exit.to_string() };
         Some(Self {

@@ -204,7 +204,7 @@ impl Message {
     pub fn text_within(&self, markup: Markup, max_bytes: usize) -> String {
         let Origin { cluster, host, time_ms } = &self.origin;
         let time = blixard_proto::state::copy_date(*time_ms);
-        let link = self.link.as_ref().map(|link| format!("{link}\n")).unwrap_or_default();
+        let link = self.link.as_ref().map_or_default(|link| format!("{link}\n"));
         let footer = format!("\n\nSeen by {host} in cluster {cluster:.8} at {time}.\n{link}");
         let details = match markup {
             Markup::Plain => self.details(),

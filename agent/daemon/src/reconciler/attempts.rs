@@ -151,7 +151,7 @@ impl Attempts {
         is_prepared: impl Fn(&VmUnit) -> bool,
     ) {
         self.in_progress.retain(|name, in_progress| {
-            let actions = by_name.get(name).map(Vec::as_slice).unwrap_or_default();
+            let actions = by_name.get(name).map_or_default(Vec::as_slice);
             match in_progress {
                 InProgress::Change { started } => {
                     started.take_if(|(unit, _)| must_give_way(unit, actions, observed, &is_prepared));

@@ -38,7 +38,7 @@ impl RouteCheck {
             return false;
         };
         let own = status.into_inner().nodes.into_iter().find(|node| node.id == handle.node().0);
-        let awaited = own.map(|node| node.awaited_routes).unwrap_or_default();
+        let awaited = own.map_or_default(|node| node.awaited_routes);
 
         if let Some(failed) = awaited.iter().find(|route| route.has_failed)
             && let Err(error) = handle.propose(Command::HaltReboots { why: Some(failed.reason.clone()) }).await

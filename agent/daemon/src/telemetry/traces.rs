@@ -65,7 +65,7 @@ impl Span {
     /// Starts a span, or a new trace if there is no parent. Returns `None` if tracing is disabled.
     pub fn begin(name: impl std::fmt::Display, parent: Option<TraceParent>) -> Option<Self> {
         let tracer = PROVIDER.get()?.tracer("blixard");
-        Some(Self(tracer.start_with_context(name.to_string(), &parent.map(context).unwrap_or_default())))
+        Some(Self(tracer.start_with_context(name.to_string(), &parent.map_or_default(context))))
     }
 
     #[must_use]

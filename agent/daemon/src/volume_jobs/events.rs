@@ -125,7 +125,7 @@ impl Event {
         };
         Self {
             host: job.host.clone(),
-            instance: job.spec.as_ref().map(|spec| spec.instance.clone()).unwrap_or_default(),
+            instance: job.spec.as_ref().map_or_default(|spec| spec.instance.clone()),
             text: text.replace(char::is_control, " ").chars().take(MAX_CHARS).collect(),
         }
     }

@@ -39,7 +39,7 @@ fn outcome(event: &proto::Event) -> Option<Outcome<'_>> {
 
 /// Returns the text of an audit entry without its user.
 fn action(event: &proto::Event) -> &str {
-    event.reason.strip_prefix(&format!("{}: ", event.person)).unwrap_or(&event.reason)
+    event.reason.trim_prefix(&format!("{}: ", event.person))
 }
 
 fn details(event: &proto::Event) -> &str {

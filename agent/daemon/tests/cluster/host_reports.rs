@@ -51,7 +51,7 @@ async fn a_host_without_its_default_bridge_gets_only_vms_that_do_not_need_it() {
         let request = ExplainRequest { vm: "bridged".to_owned(), ..ExplainRequest::default() };
         let reasons = client.explain(request).await.unwrap().into_inner().instances.remove(0).ineligible;
         let is_named = reasons.iter().any(|one| one.node == "beta" && one.reason == "lacks its default bridge");
-        is_named.then_some(()).ok_or_else(|| format!("{reasons:?}"))
+        is_named.ok_or_else(|| format!("{reasons:?}"))
     })
     .await;
 }

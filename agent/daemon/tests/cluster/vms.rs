@@ -119,7 +119,7 @@ async fn a_series_of_new_vms_does_not_cause_a_listing_of_all_runners_for_each() 
     let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     let listings = || hosts[0].units.state().runner_listings;
-    wait_for("the first listing", async || (listings() > 0).then_some(()).ok_or_else(String::new)).await;
+    wait_for("the first listing", async || (listings() > 0).ok_or_else(String::new)).await;
     let mut client = agent.client().await;
     let began = std::time::Instant::now();
     let before = listings();

@@ -84,7 +84,7 @@ impl HostListing {
                 name: own.name.clone(),
                 sequence: own.sequence,
                 generation: metadata.as_ref().ok().and_then(|metadata| metadata.generation),
-                created_at: metadata.as_ref().map(|metadata| metadata.created_at).unwrap_or_default(),
+                created_at: metadata.as_ref().map_or_default(|metadata| metadata.created_at),
                 updated_from: metadata
                     .iter()
                     .filter(|known| known.before_update)

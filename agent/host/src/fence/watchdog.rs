@@ -136,7 +136,7 @@ impl Device {
 
     /// Returns the devices that are neither open nor busy, in order of preference.
     fn untried(&self) -> Vec<Candidate> {
-        let mut candidates = self.class.as_ref().map(|class| usable_devices(class, &self.path)).unwrap_or_default();
+        let mut candidates = self.class.as_ref().map_or_default(|class| usable_devices(class, &self.path));
         if candidates.is_empty() {
             candidates.push(Candidate {
                 path: self.path.clone(),

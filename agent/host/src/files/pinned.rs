@@ -59,7 +59,7 @@ impl Pinned {
     pub fn socket(directory: &Path, name: &Path) -> io::Result<Self> {
         let start = if name.is_absolute() { name.parent().unwrap_or(name) } else { directory };
         let mut pinned = Self::open(&start.join("."))?;
-        for component in name.strip_prefix(start).unwrap_or(name) {
+        for component in name.trim_prefix(start) {
             if !pinned.metadata.is_dir() {
                 return Err(io::ErrorKind::NotADirectory.into());
             }

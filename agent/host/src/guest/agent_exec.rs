@@ -51,7 +51,7 @@ async fn run_once(directory: &Path, command: &str, timeout: Duration) -> Result<
     let deadline = Instant::now() + timeout + TIMEOUT_MARGIN;
     while Instant::now() < deadline {
         match call(directory, move |agent| agent.command_exit(pid)).await {
-            Ok(Some(CommandExit { status: 0, stderr })) => return Ok(String::from_utf8_lossy(&stderr).into_owned()),
+            Ok(Some(CommandExit { status: 0, stderr })) => return Ok(String::from_utf8_lossy_owned(stderr)),
             Ok(Some(CommandExit { status: TIMED_OUT, .. })) => break,
             Ok(Some(CommandExit { status, stderr })) => {
                 return Err(ExecError::Failed { status, line: last_line(&stderr) });

@@ -232,7 +232,7 @@ fn saved_status(target: &CheckTarget, access: &GuestAccess) -> RunStatus {
     let has_passed = fs::read_to_string(&access.alive).is_ok_and(|passed| passed == target.check.to_string());
     let saved = run_dir::read::<(String, u32, Failures)>(&access.failing).ok().flatten();
     let own = saved.filter(|(check, run, _)| *check == target.check.to_string() && *run == target.run);
-    RunStatus { has_passed, failures: own.map(|(.., failures)| failures).unwrap_or_default(), ..RunStatus::default() }
+    RunStatus { has_passed, failures: own.map_or_default(|(.., failures)| failures), ..RunStatus::default() }
 }
 
 /// Checks a guest until the task is aborted.

@@ -105,7 +105,7 @@ impl Finished {
     /// Returns an error with `hint` unless the program succeeded.
     pub fn require_success(self, hint: &'static str) -> Result<(), SourceError> {
         let failed = SourceError::Failed { program: self.program.name, output: self.messages, hint };
-        self.status.success().then_some(()).ok_or(failed)
+        self.status.success().ok_or(failed)
     }
 }
 

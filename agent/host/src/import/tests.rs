@@ -44,7 +44,7 @@ impl Host {
     fn run(&self, script: &str) -> String {
         let output = Command::new("bash").args(["-ec", script]).current_dir(self.dir.path()).output().unwrap();
         assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        String::from_utf8_lossy_owned(output.stdout)
     }
 
     fn request(&self, name: impl AsRef<Path>) -> ImportRequest {

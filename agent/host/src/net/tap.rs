@@ -268,7 +268,7 @@ fn link_state(sys_class_net: &Path, name: &str, uid: u32) -> LinkState {
     if fs::symlink_metadata(&dir).is_err() {
         return LinkState::Absent;
     }
-    let value = |file| fs::read_to_string(dir.join(file)).map(|text| text.trim().to_owned()).unwrap_or_default();
+    let value = |file| fs::read_to_string(dir.join(file)).map_or_default(|text| text.trim().to_owned());
     if tun_flags(&dir) & IFF_TAP == 0 || value("owner") != uid.to_string() {
         LinkState::Foreign
     } else if value("carrier") == "1" {

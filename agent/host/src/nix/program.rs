@@ -30,11 +30,7 @@ impl Program {
         command.env("HOME", "/nonexistent").env("NO_COLOR", "1").env("TERM", "dumb");
         let output = program::run(command, "", Keep::All, timeout).await?;
         let is_done = output.status.success();
-        Ok(if is_done {
-            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-        } else {
-            Err(failure_message(&output))
-        })
+        Ok(if is_done { Ok(String::from_utf8_lossy_owned(output.stdout)) } else { Err(failure_message(&output)) })
     }
 
     /// Like [`Self::run`], but reports both kinds of failure as a message.

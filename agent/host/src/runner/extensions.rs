@@ -100,7 +100,7 @@ impl Runner {
     /// list is unreadable or has no entry.
     pub fn shared_storage_json(&self) -> Option<String> {
         let list = self.read(SHARED_STORAGE).transpose()?.unwrap_or_default();
-        Some(entries(&list).into_iter().next().map(|(_, json)| json).unwrap_or_default())
+        Some(entries(&list).into_iter().next().map_or_default(|(_, json)| json))
     }
 
     pub fn saves_files(&self) -> bool {

@@ -69,7 +69,7 @@ impl Survey {
 /// Returns the paths at which this host has the guest's NixOS system. Only a VM with an inline `config` has `toplevel`.
 fn systems(runner: &Runner, toplevel: &Path, arguments: &[(String, String)]) -> Vec<PathBuf> {
     let parameters = arguments.iter().flat_map(|(_, value)| value.split(' '));
-    let booted = parameters.filter_map(|parameter| parameter.strip_prefix("init=")?.strip_suffix("/init"));
+    let booted = parameters.filter_map(|parameter| parameter.strip_circumfix("init=", "/init"));
     let linked = [runner.path().join(SYSTEM), toplevel.to_owned()];
     linked.into_iter().chain(booted.map(PathBuf::from)).filter(|system| system.is_dir()).collect()
 }

@@ -76,7 +76,7 @@ fn directory(storage: &SharedStorage) -> PathBuf {
 fn key(mount_point: &Path, image: &Path) -> String {
     let resolved = fs::canonicalize(image).ok().zip(fs::canonicalize(mount_point).ok());
     let (image, mount_point) = resolved.unwrap_or_else(|| (image.to_owned(), mount_point.to_owned()));
-    let relative: PathBuf = image.strip_prefix(mount_point).unwrap_or(&image).components().collect();
+    let relative: PathBuf = image.trim_prefix(mount_point).components().collect();
     Hash::of(relative.as_os_str().as_bytes()).to_string()
 }
 

@@ -206,7 +206,7 @@ fn text(message: &Value) -> String {
         Value::String(text) => text.clone(),
         Value::Array(bytes) => {
             let bytes: Vec<u8> = bytes.iter().filter_map(|byte| u8::try_from(byte.as_u64()?).ok()).collect();
-            String::from_utf8_lossy(&bytes).into_owned()
+            String::from_utf8_lossy_owned(bytes)
         }
         _ => String::new(),
     }

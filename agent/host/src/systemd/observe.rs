@@ -258,7 +258,7 @@ async fn restarts(bus: &Bus, unit: &OwnedObjectPath) -> Result<u32, UnitsError> 
 
 /// Returns the instance or task of a unit, or `None` if the name is not in the agent's canonical form.
 fn instance_of<T: FromStr + ToString>(unit: &str, prefix: &str) -> Option<T> {
-    let text = unit.strip_prefix(prefix)?.strip_suffix(".service")?;
+    let text = unit.strip_circumfix(prefix, ".service")?;
     text.parse().ok().filter(|id: &T| id.to_string() == text)
 }
 

@@ -20,7 +20,7 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 impl<N> Systemd<N> {
     /// Starts a job's unit, and waits until the job runs. Each kind of target has a template with the access it needs.
     pub(super) async fn start_job_unit(&self, id: &str, target: Option<TargetKind>) -> Result<(), UnitsError> {
-        let suffix = target.map(|target| format!("-{}", target.as_str())).unwrap_or_default();
+        let suffix = target.map_or_default(|target| format!("-{}", target.as_str()));
         self.run_volume_unit(format!("blixard-volume-job{suffix}@{id}.service")).await
     }
 

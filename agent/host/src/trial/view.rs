@@ -261,6 +261,6 @@ impl Original {
             _ => {}
         }
         let is_in_place = self.images.iter().all(|(path, identity)| FileIdentity::of(path) == *identity);
-        if is_in_place { Ok(()) } else { Err(ViewLost::Replaced) }
+        is_in_place.ok_or(ViewLost::Replaced)
     }
 }

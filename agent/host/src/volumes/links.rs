@@ -17,7 +17,7 @@ impl VolumeDir {
     pub fn link_policy(&self, instance: &InstanceId, vm_uid: u32) -> LinkPolicy {
         let name = instance.to_string();
         let runner = self.read_note(&name).and_then(|note| note.runner);
-        let paths = runner.map(|runner| Runner::of(&runner).host_paths()).unwrap_or_default();
+        let paths = runner.map_or_default(|runner| Runner::of(&runner).host_paths());
         LinkPolicy::new(vm_uid, &self.path(&name), &paths)
     }
 

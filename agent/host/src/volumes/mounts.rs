@@ -146,7 +146,7 @@ fn mount_points(table: &str) -> BTreeSet<PathBuf> {
 }
 
 fn read_table(path: &str) -> String {
-    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+    String::from_utf8_lossy_owned(fs::read(path).unwrap_or_default())
 }
 
 struct Entry<'a> {

@@ -96,7 +96,7 @@ fn after_a_restore_has_found_damage_no_backup_counts_until_it_is_read_back() {
 
     // This is what the hint says.
     let check = repository.run(&["check", "--read-data"]);
-    let said = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
+    let said = String::from_utf8_lossy_owned([check.stdout, check.stderr].concat());
     let repairs: Vec<_> = said.lines().filter_map(|line| line.strip_prefix("restic repair ")).collect();
     assert!(!repairs.is_empty(), "{said}");
     for repair in repairs {

@@ -12,7 +12,7 @@ pub struct Utf16;
 pub fn strip_bom(file: &[u8]) -> Result<&[u8], Utf16> {
     match file {
         [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] | [0, _, ..] | [_, 0, ..] => Err(Utf16),
-        _ => Ok(file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file)),
+        _ => Ok(file.trim_prefix("\u{feff}".as_bytes())),
     }
 }
 

@@ -172,7 +172,7 @@ impl Service {
 
     /// Describes the settings that `other` does not have.
     pub(super) fn without(&self, other: Option<&Self>) -> String {
-        let shared = other.map(Self::parts).unwrap_or_default();
+        let shared = other.map_or_default(Self::parts);
         let own: Vec<_> = self.parts().into_iter().filter(|part| !shared.contains(part)).collect();
         if own.is_empty() { "nothing".to_owned() } else { own.join(", ") }
     }

@@ -53,7 +53,7 @@ impl Address {
             }
             None => {
                 let is_label = |part: &str| label("host", &part.to_ascii_lowercase(), MAX_LABEL).is_ok();
-                let is_name = host.strip_suffix('.').unwrap_or(host).split('.').all(is_label);
+                let is_name = host.trim_suffix('.').split('.').all(is_label);
                 (!is_name).then_some(
                     "invalid host name: each label must have 1 to 63 letters, digits or '-', with no '-' at the start \
                      or end",

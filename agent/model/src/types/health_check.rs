@@ -69,7 +69,7 @@ fn parse_check(text: &str) -> Option<HealthCheck> {
 fn parse_at(at: &str, port: Option<u16>) -> Option<(Option<IpAddr>, u16)> {
     let with_port = || Some((None, at.strip_prefix(':')?.parse().ok()?));
     let alone = || {
-        let ip = at.strip_prefix('[').and_then(|at| at.strip_suffix(']')).unwrap_or(at);
+        let ip = at.strip_circumfix('[', ']').unwrap_or(at);
         Some((Some(ip.parse().ok()?), port?))
     };
     let socket = at.parse::<SocketAddr>().ok().map(|at| (Some(at.ip()), at.port()));

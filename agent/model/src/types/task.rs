@@ -16,7 +16,7 @@ pub struct TaskId(pub u64);
 impl FromStr for TaskId {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        let number = text.strip_prefix("task-").unwrap_or(text);
+        let number = text.trim_prefix("task-");
         let valid = !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit());
         let parsed = if valid { number.parse().ok() } else { None };
         parsed.map(Self).ok_or_else(|| InvalidValue::Task { text: excerpt(text) })

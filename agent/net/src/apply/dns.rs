@@ -113,7 +113,7 @@ fn systemctl(action: &str) -> io::Result<()> {
 fn read_start(path: &str) -> String {
     let mut bytes = Vec::new();
     _ = File::open(path).and_then(|file| file.take(MAX_HOSTS_BYTES).read_to_end(&mut bytes));
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// Writes a file for dnsmasq, which is not root.

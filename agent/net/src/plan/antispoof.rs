@@ -205,7 +205,7 @@ fn guarded(port: &Port) -> &[AddressRange] {
 fn of_lan(directory: &Directory, port: &Port) -> String {
     let firewall = directory.firewalls.policies.get(&port.unit.instance.vm);
     let macs = port.mac.clone().map_or_else(|| port.in_runner.macs.clone(), |mac| [mac].into());
-    let mut text = braced(&macs).map(|own| format!("ether saddr {own} jump fast-path\n")).unwrap_or_default();
+    let mut text = braced(&macs).map_or_default(|own| format!("ether saddr {own} jump fast-path\n"));
     text += "jump host-claims\n";
     text.extend(port.mac.iter().map(|mac| format!("ether saddr != {mac} drop\n")));
     for AddressRange { first, last, .. } in guarded(port) {
@@ -278,7 +278,7 @@ fn of_private(directory: &Directory, port: &Port, name: &NetworkName) -> Option<
             Policy::Drop
         ),
         hide_shared = hide_shared.unwrap_or_default(),
-        nor_shared = shared.map(|shared| format!(" ip saddr != {shared}")).unwrap_or_default(),
+        nor_shared = shared.map_or_default(|shared| format!(" ip saddr != {shared}")),
         gateway = settings.subnet.gateway(),
         segment_size = settings.mtu - TCP_OVERHEAD,
         first = settings.subnet.instances().first,

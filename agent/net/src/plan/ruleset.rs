@@ -167,7 +167,7 @@ impl Ruleset {
 impl Display for Ruleset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for Set { name, definition, elements } in &self.sets {
-            let elements = elements.as_ref().map(|all| format!("elements = {all}; ")).unwrap_or_default();
+            let elements = elements.as_ref().map_or_default(|all| format!("elements = {all}; "));
             writeln!(f, "  set {name} {{ {definition} {elements}}}")?;
         }
         for Stateful { kind, name, definition } in &self.stateful {

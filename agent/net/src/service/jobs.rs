@@ -68,7 +68,7 @@ impl Jobs {
         self.conntrack.submit(Rules {
             translations: Translations::of(plan),
             gateways: plan.directory.networks.values().map(|network| network.settings.subnet.gateway()).collect(),
-            floating_addresses: report.map(|report| report.held.clone()).unwrap_or_default(),
+            floating_addresses: report.map_or_default(|report| report.held.clone()),
             writes: tables.writes(Table::Gateways) + tables.writes(Table::TranslatedServices),
         });
     }

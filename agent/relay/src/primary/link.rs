@@ -141,7 +141,7 @@ impl Backoff {
     }
 
     pub fn failing_for(&self) -> Duration {
-        self.failing_since.map(|since| since.elapsed()).unwrap_or_default()
+        self.failing_since.map_or_default(|since| since.elapsed())
     }
 
     pub fn record_sync(&mut self) {
@@ -332,7 +332,7 @@ impl Primary<'_> {
         if content != Content::Known {
             replica.lineage = lineage;
         }
-        replica.position = receipt.proof.map(|proof| proof.position).unwrap_or_default();
+        replica.position = receipt.proof.map_or_default(|proof| proof.position);
         replica.closed_lineage = Some(closed_lineage(replica.order.attempt, lineage));
         replica.error = None;
         replica.backoff.failures = 0;

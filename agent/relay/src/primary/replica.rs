@@ -229,7 +229,7 @@ impl Replica {
 
         let cause =
             blixard_cluster::pki::refusal(error).map_or_else(|| error.to_string(), |refusal| error_chain(&refusal));
-        let address = self.order.address.as_ref().map(ToString::to_string).unwrap_or_default();
+        let address = self.order.address.as_ref().map_or_default(ToString::to_string);
         let failing_for = self.backoff.failing_for();
         // A new standby listens only once it has its order, so the first failures are not shown as an error.
         if failing_for >= MAX_CONNECT_DELAY {

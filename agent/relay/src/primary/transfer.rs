@@ -192,7 +192,7 @@ impl Primary<'_> {
             && let Some(Durability::Synced(requests)) = receipt.durability
         {
             replica.unsynced.confirm(requests, link.sent);
-            replica.position = receipt.proof.map(|proof| proof.position).unwrap_or_default();
+            replica.position = receipt.proof.map_or_default(|proof| proof.position);
         }
 
         let (sent_at, purpose) = link.pending.pop_front().expect("the request was checked above");

@@ -59,7 +59,7 @@ impl Download {
     /// Returns the command for the guest's shell.
     fn command(&self) -> String {
         // The command starts in the user's home directory.
-        let path = match self.source.strip_prefix("~/").unwrap_or(&self.source) {
+        let path = match self.source.trim_prefix("~/") {
             "" | "~" => ".",
             path => path,
         };

@@ -79,7 +79,7 @@ pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], own: &[proto::
         field("disk limits", &disk_limits(instance));
         if !instance.volumes_host.is_empty() {
             field("volumes", &format!("on {}", instance.volumes_host));
-            field("standby", &instance.standby.as_ref().map(standby).unwrap_or_default());
+            field("standby", &instance.standby.as_ref().map_or_default(standby));
             field(
                 "last backup",
                 &details.last_backup.map_or("never".to_owned(), |at| format!("{} ago", style.since(at))),

@@ -74,7 +74,7 @@ impl Replica {
     #[inline]
     pub fn persist(&mut self, log: &mut Image) -> Vec<Message> {
         let Ok(durable) = Write::write_all(std::mem::take(&mut self.writes), log);
-        durable.map(|durable| self.persisted(durable)).unwrap_or_default()
+        durable.map_or_default(|durable| self.persisted(durable))
     }
 
     /// Reports that writes are on disk, and returns the messages that have waited for them.

@@ -170,7 +170,7 @@ impl Job {
 fn describe_volumes(metadata: &BackupMetadata) -> Vec<proto::BackupVolume> {
     let mut volumes = Vec::new();
     for (image, bytes) in &metadata.images {
-        let id = metadata.ids.get(image).map(|id| id.0.clone()).unwrap_or_default();
+        let id = metadata.ids.get(image).map_or_default(|id| id.0.clone());
         volumes.push(proto::BackupVolume { image: image.clone(), id, bytes: *bytes });
     }
     volumes

@@ -94,7 +94,7 @@ impl RepositoryJob<'_> {
     }
 
     fn announce_damage(&self) {
-        let hosts = self.cluster.overview().map(|overview| overview.reachable_hosts()).unwrap_or_default();
+        let hosts = self.cluster.overview().map_or_default(|overview| overview.reachable_hosts());
         for host in hosts.iter().filter(|host| *host != self.config.name().as_str()) {
             _ = self.start_on(host, VolumeOperation::RecordDamage);
         }

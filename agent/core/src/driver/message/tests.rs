@@ -407,7 +407,7 @@ fn only_a_leader_sends_heartbeats_on_request() {
     let heartbeat_targets = |mut driver: Driver| {
         persist(&mut driver);
         driver.send_heartbeats();
-        let sent = driver.next_batch().map(|batch| batch.send).unwrap_or_default().into_iter();
+        let sent = driver.next_batch().map_or_default(|batch| batch.send).into_iter();
         let heartbeats = sent.filter(|message| message.msg_type() == MessageType::MsgHeartbeat);
         heartbeats.map(|message| message.to).collect::<BTreeSet<_>>()
     };

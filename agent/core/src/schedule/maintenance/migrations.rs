@@ -90,7 +90,7 @@ fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<Block
 /// Returns the mode with which an instance leaves a node whose drain requests `requested`.
 #[must_use]
 pub fn live_mode(state: &State, id: &InstanceId, requested: LiveMode) -> LiveMode {
-    requested.or(state.declaring_vm(id).map(|vm| vm.spec.migration.live).unwrap_or_default())
+    requested.or(state.declaring_vm(id).map_or_default(|vm| vm.spec.migration.live))
 }
 
 /// How an instance leaves a node that is being drained.

@@ -110,7 +110,7 @@ impl Capacity {
     }
 
     pub(crate) fn available(&self, node: NodeId) -> Resources {
-        self.room(node).map(|room| room.available()).unwrap_or_default()
+        self.room(node).map_or_default(|room| room.available())
     }
 
     /// Returns the change that `spec` requires of a placement, or `None` if the placement is as declared.

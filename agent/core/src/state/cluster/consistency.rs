@@ -89,7 +89,7 @@ impl State {
     }
 
     pub(in crate::state) fn begin_consistency_check(&mut self, index: u64) -> Reply {
-        let diverged = self.consistency_check.take().map(|check| check.diverged).unwrap_or_default();
+        let diverged = self.consistency_check.take().map_or_default(|check| check.diverged);
         self.consistency_check = Some(ConsistencyCheck { at: index, hashes: BTreeMap::new(), diverged });
         self.dirty.consistency_check = true;
         Reply::Done

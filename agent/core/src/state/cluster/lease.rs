@@ -243,7 +243,7 @@ impl State {
     }
 
     pub fn failover_state(&self) -> FailoverState {
-        self.cluster.as_ref().map(|cluster| cluster.failover_state).unwrap_or_default()
+        self.cluster.as_ref().map_or_default(|cluster| cluster.failover_state)
     }
 
     /// Freezes failover because the leader saw too many nodes become unreachable at once, or unfreezes it.

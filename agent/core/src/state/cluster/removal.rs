@@ -208,7 +208,7 @@ impl State {
 
     fn drop_node(&mut self, node: NodeId) {
         self.record_node_event(node, NodeEvent::Removed);
-        self.end_reboot(node, self.rolling_reboot().map(|reboots| reboots.since).unwrap_or_default());
+        self.end_reboot(node, self.rolling_reboot().map_or_default(|reboots| reboots.since));
         self.nodes.remove(&node);
         self.node_liveness.remove(&node);
         self.dirty.nodes.insert(node);

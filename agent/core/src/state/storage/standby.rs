@@ -50,7 +50,7 @@ impl State {
 
     /// Returns what is reserved for an instance on `node` as its standby.
     pub fn standby_reservation(&self, id: &InstanceId, node: NodeId) -> Resources {
-        self.standby_on(id, node).map(|standby| standby.reserved).unwrap_or_default()
+        self.standby_on(id, node).map_or_default(|standby| standby.reserved)
     }
 
     /// See [`Instance::standby_on`].

@@ -87,7 +87,7 @@ impl State {
         }
 
         let instance = self.instances.get(id);
-        let mut known = instance.map(Instance::addresses).unwrap_or_default().to_vec();
+        let mut known = instance.map_or_default(Instance::addresses).to_vec();
         if instance.is_some_and(|instance| self.keeps_addresses(instance, spec)) {
             return Ok(known);
         }
@@ -225,7 +225,7 @@ mod tests {
     }
 
     fn addresses(fixture: &Fixture, id: &str) -> String {
-        let ips = fixture.placement(id).map(|placement| placement.unit.ips()).unwrap_or_default();
+        let ips = fixture.placement(id).map_or_default(|placement| placement.unit.ips());
         ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     }
 

@@ -50,7 +50,7 @@ impl FencingRecord {
 
 impl Instance {
     pub fn fencing(&self) -> FencingRecord {
-        self.extras.as_ref().map(|extras| extras.fencing).unwrap_or_default()
+        self.extras.as_ref().map_or_default(|extras| extras.fencing)
     }
 }
 

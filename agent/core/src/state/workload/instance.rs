@@ -127,7 +127,7 @@ impl Instance {
     }
 
     pub fn transit(&self) -> Transit {
-        self.extras.as_ref().map(|extras| extras.transit).unwrap_or_default()
+        self.extras.as_ref().map_or_default(|extras| extras.transit)
     }
 
     /// Returns the placement of an instance whose last start failed, if neither data nor a pin ties it to that node.
@@ -151,7 +151,7 @@ impl Instance {
     }
 
     pub fn volumes(&self) -> Volumes {
-        self.extras.as_ref().map(|extras| extras.history.volumes).unwrap_or_default()
+        self.extras.as_ref().map_or_default(|extras| extras.history.volumes)
     }
 
     pub fn standby(&self) -> Option<&Standby> {
@@ -178,12 +178,12 @@ impl Instance {
     }
 
     pub fn scheduling(&self) -> SchedulingRecord {
-        self.extras.as_ref().map(|extras| extras.scheduling).unwrap_or_default()
+        self.extras.as_ref().map_or_default(|extras| extras.scheduling)
     }
 
     /// Returns the instance's phase in its VM's rollout.
     pub fn replica_phase(&self) -> ReplicaPhase {
-        self.extras.as_ref().map(|extras| extras.replica_phase).unwrap_or_default()
+        self.extras.as_ref().map_or_default(|extras| extras.replica_phase)
     }
 
     /// Returns how its last run ended, on whichever node. Known from feature level 7 on.
@@ -226,7 +226,7 @@ impl Instance {
 
     /// Updates the boxed fields and returns whether any changed.
     pub(in crate::state) fn update_extras(&mut self, change: impl FnOnce(&mut InstanceExtras)) -> bool {
-        let before = self.extras.take().map(|extras| *extras).unwrap_or_default();
+        let before = self.extras.take().map_or_default(|extras| *extras);
         let mut extras = before.clone();
         change(&mut extras);
         let is_changed = extras != before;

@@ -43,8 +43,8 @@ impl State {
     /// Returns the mode that the drain of `node` requests.
     pub fn drain_live_mode(&self, node: NodeId) -> LiveMode {
         let reboots = self.rolling_reboot().filter(|reboots| reboots.current == Some(node));
-        let own = self.nodes.get(&node).map(|member| member.live_mode).unwrap_or_default();
-        own.or(reboots.map(|reboots| reboots.live_mode).unwrap_or_default())
+        let own = self.nodes.get(&node).map_or_default(|member| member.live_mode);
+        own.or(reboots.map_or_default(|reboots| reboots.live_mode))
     }
 
     /// Returns why a migration can no longer be handed over.

@@ -87,7 +87,7 @@ impl State {
 
     /// Returns whether an instance's next placement uses the good spec instead of the newest.
     pub fn uses_previous_spec(&self, id: &InstanceId) -> bool {
-        let replica_phase = || self.instances.get(id).map(Instance::replica_phase).unwrap_or_default();
+        let replica_phase = || self.instances.get(id).map_or_default(Instance::replica_phase);
         self.rollouts.get(&id.vm).is_some_and(|rollout| rollout.uses_last_good(id.replica, replica_phase()))
     }
 

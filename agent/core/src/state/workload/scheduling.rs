@@ -40,7 +40,7 @@ pub enum Admission {
 
 impl State {
     pub fn scheduling_record(&self, id: &InstanceId) -> SchedulingRecord {
-        self.instances.get(id).map(Instance::scheduling).unwrap_or_default()
+        self.instances.get(id).map_or_default(Instance::scheduling)
     }
 
     /// Returns whether an unplaced instance must leave the capacity that is reserved for failover free.

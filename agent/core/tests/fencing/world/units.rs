@@ -251,7 +251,7 @@ impl World {
         if host.units.contains_key(&name) || host.goes_down.is_some() {
             return;
         }
-        let generation = host.installed.get(&name.0).map(|unit| unit.generation).unwrap_or_default();
+        let generation = host.installed.get(&name.0).map_or_default(|unit| unit.generation);
         host.units.insert(
             name.clone(),
             Unit { run, phase: RunPhase::Launcher, generation, is_killed: false, is_denied: false, is_frozen: false },

@@ -31,7 +31,7 @@ pub(crate) fn rebooted_volumes(state: &State, request: &proto::BeginRebootsReque
 
 /// Returns whether a rolling reboot migrates guests live. One that is extended or resumed keeps its mode.
 pub(crate) fn rebooted_live_mode(state: &State, request: &proto::BeginRebootsRequest) -> LiveMode {
-    live_migration::mode(request.live()).or(state.rolling_reboot().map(|reboots| reboots.live_mode).unwrap_or_default())
+    live_migration::mode(request.live()).or(state.rolling_reboot().map_or_default(|reboots| reboots.live_mode))
 }
 
 impl Service {

@@ -117,10 +117,10 @@ fn page(state: &State, after: u64, filter: &EventFilter) -> Result<proto::Events
                 index: event.index,
                 at: event.at.0,
                 kind: event.kind().to_owned(),
-                instance: event.instance().map(ToString::to_string).unwrap_or_default(),
-                node: event.node().map(ToString::to_string).unwrap_or_default(),
+                instance: event.instance().map_or_default(ToString::to_string),
+                node: event.node().map_or_default(ToString::to_string),
                 reason: Redaction { scope: &filter.scope, state }.reason_of(&event),
-                vm: event.vm().map(ToString::to_string).unwrap_or_default(),
+                vm: event.vm().map_or_default(ToString::to_string),
                 person: event.user().unwrap_or_default().to_owned(),
             });
         }

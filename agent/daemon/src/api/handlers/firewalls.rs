@@ -87,7 +87,7 @@ impl Service {
         let gaps = status.firewalls.gaps.iter().filter(|(id, _)| id.vm == vm).map(|(_, gap)| gap.to_string());
         Ok(proto::ReadFirewallReply {
             rules: status.firewalls.counters.get(&vm).into_iter().flatten().cloned().map(shown_counter).collect(),
-            version: status.firewalls.versions.get(&vm).map(Hash::short).unwrap_or_default(),
+            version: status.firewalls.versions.get(&vm).map_or_default(Hash::short),
             warnings: gaps.take(1).chain(status.firewall_error(boot_time::now()).map(str::to_owned)).collect(),
         })
     }

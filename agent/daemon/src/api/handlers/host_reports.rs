@@ -263,7 +263,7 @@ impl Service {
 
     /// Returns what the relay of `host` is doing. A host knows its own report even without a server.
     pub fn relay_statuses(&self, host: &NodeName) -> Vec<proto::RelayStatus> {
-        self.host_reports.borrow().get(host).map(|received| received.report.copies.clone()).unwrap_or_default()
+        self.host_reports.borrow().get(host).map_or_default(|received| received.report.copies.clone())
     }
 
     /// Adds what the outage means for this worker's guests to the error of a status request that no server has answered.

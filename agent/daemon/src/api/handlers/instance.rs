@@ -134,7 +134,7 @@ pub(crate) async fn call_server<R: prost::Message + Default>(
         let response = handle.proxy(server, request).await.map_err(|error| error.to_string())?;
         let refusal = Status::from_header_map(response.headers());
         let body = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
-        let message = body.get(5..).ok_or_else(|| refusal.map(|status| status.to_string()).unwrap_or_default())?;
+        let message = body.get(5..).ok_or_else(|| refusal.map_or_default(|status| status.to_string()))?;
         R::decode(message).map_err(|error| error.to_string())
     };
     tokio::time::timeout(limit, call).await.map_err(|_| format!("timed out after {} s", limit.as_secs_f32()))?

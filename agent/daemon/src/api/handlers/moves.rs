@@ -138,7 +138,7 @@ impl Service {
 
     /// Refuses if some agents are known to be too old to copy volumes. The leader checks this again.
     pub(crate) fn check_copy_support(&self) -> Result<(), Status> {
-        let lacking = self.handle()?.outlook().map(|upgrade| upgrade.lacking).unwrap_or_default();
+        let lacking = self.handle()?.outlook().map_or_default(|upgrade| upgrade.lacking);
         self.read(|state, _| {
             if lacking.is_empty() || state.level() >= Some(replication::SINCE) {
                 return Ok(());

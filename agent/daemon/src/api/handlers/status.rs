@@ -142,7 +142,7 @@ fn show_unjoined_servers(api: &Service, handle: &Handle, reply: &mut proto::Stat
 }
 
 fn show_own_port_faults(api: &Service, reply: &mut proto::StatusReply) {
-    let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
+    let host = reply.cluster.as_ref().map_or_default(|cluster| cluster.answered_by.clone());
     reply.add_problems(api.ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
 }
 

@@ -57,7 +57,7 @@ impl Service {
             ));
         }
         check_size(limits::GUEST_ADDRESSES, "addresses", spec.addresses.len())?;
-        let seen = self.local_unit(instance).map(|unit| network::addresses(&unit)).unwrap_or_default();
+        let seen = self.local_unit(instance).map_or_default(|unit| network::addresses(&unit));
         spec.addresses.extend(seen.iter().filter(|at| at.is_ipv4()).map(|at| at.ip().to_string()));
         Ok(spec)
     }

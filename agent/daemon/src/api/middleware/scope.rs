@@ -34,7 +34,7 @@ impl VmScope {
 
     /// Returns the scope of the current request. A host's own requests have no limit.
     pub(crate) fn current() -> Self {
-        Caller::current().map(|caller| caller.scope).unwrap_or_default()
+        Caller::current().map_or_default(|caller| caller.scope)
     }
 
     pub fn is_limited(&self) -> bool {

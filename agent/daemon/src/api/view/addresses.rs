@@ -18,7 +18,7 @@ pub fn networks(state: &State, id: &InstanceId, instance: &Instance) -> Vec<Atta
         Attachment {
             network: given.network.clone(),
             addresses: given.ips.iter().map(ToString::to_string).collect(),
-            dns_name: private.map(|(name, _)| format!("{id}.{}", name.domain())).unwrap_or_default(),
+            dns_name: private.map_or_default(|(name, _)| format!("{id}.{}", name.domain())),
         }
     });
     attachments.collect()

@@ -43,7 +43,7 @@ pub fn steps(before: &State, forecast: &Forecast, changes: Vec<Change>) -> Vec<P
             }
             (_, None) => (PlanStep::DOWN, why_down(forecast, &capacity, &id)),
         };
-        let host = from.map(|node| before.name_of(node)).unwrap_or_default();
+        let host = from.map_or_default(|node| before.name_of(node));
         Some(PlanStep { instance: id.to_string(), action: action.to_owned(), host, why })
     };
     changes.into_iter().filter_map(step).collect()
@@ -51,7 +51,7 @@ pub fn steps(before: &State, forecast: &Forecast, changes: Vec<Change>) -> Vec<P
 
 /// Names the new host of an instance, which its volumes may force on it although the tunnel is broken.
 fn target(state: &State, id: &InstanceId, node: NodeId) -> String {
-    let broken = state.placement(id).map(|placed| state.broken_paths(&placed.constraints.needs)).unwrap_or_default();
+    let broken = state.placement(id).map_or_default(|placed| state.broken_paths(&placed.constraints.needs));
     match broken.into_iter().filter(|pair| pair.contains(&node)).flatten().find(|end| *end != node) {
         Some(peer) => format!("{}, whose tunnel to {} does not work", state.name_of(node), state.name_of(peer)),
         None => state.name_of(node),

@@ -19,7 +19,7 @@ pub fn problem(shown: &proto::Instance, instance: &Instance, of_state: Option<Pr
     let Some(placement) = &instance.placement else { return of_state };
     let name = &shown.name;
     let exits = placement.consecutive_exits;
-    let cause = instance.last_exit().map(|exit| format!(" (last exit: {exit})")).unwrap_or_default();
+    let cause = instance.last_exit().map_or_default(|exit| format!(" (last exit: {exit})"));
     let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
     match shown.state() {
         Some(InstanceState::Running) if is_in_crash_loop(placement) => problem(

@@ -137,7 +137,7 @@ fn explain_instance(
         migration: migrations::explained(state, id),
         rehearsal: String::new(),
         exposures: Vec::new(),
-        rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
+        rules: state.rules(&id.vm).map_or_default(ToString::to_string),
         ineligible: unfit.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
     }
 }
@@ -165,7 +165,7 @@ fn unfit_reasons(
 }
 
 fn verdict(state: &State, node: NodeId, obstacle: Option<&UnfitReason>) -> proto::Verdict {
-    proto::Verdict { node: state.name_of(node), obstacle: obstacle.map(ToString::to_string).unwrap_or_default() }
+    proto::Verdict { node: state.name_of(node), obstacle: obstacle.map_or_default(ToString::to_string) }
 }
 
 fn ineligible(state: &State, id: &InstanceId, node: NodeId, reasons: &[UnfitReason]) -> Vec<proto::Ineligibility> {
@@ -209,8 +209,8 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         vm: id.vm.to_string(),
         replica: id.replica.into(),
         state: shown.to_string(),
-        node: placement.map(|placement| state.name_of(placement.node)).unwrap_or_default(),
-        previous_node: previous_node.map(|node| state.name_of(node)).unwrap_or_default(),
+        node: placement.map_or_default(|placement| state.name_of(placement.node)),
+        previous_node: previous_node.map_or_default(|node| state.name_of(node)),
         exited_before_loss: shown == InstanceState::Unknown && placement.is_some_and(has_exited),
         since: since.0,
         restarts: inner.restarts_on_host(),
@@ -219,13 +219,8 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         reason,
         // A migration takes a new generation before the placement has it, so show that of the placement.
         generation: placement.map_or(inner.generation, |placement| placement.unit.generation).0,
-        runner: runner.map(ToString::to_string).unwrap_or_default(),
-        next_runner: state
-            .uncompared_runner(id)
-            .as_ref()
-            .or(state.next_runner(id))
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        runner: runner.map_or_default(ToString::to_string),
+        next_runner: state.uncompared_runner(id).as_ref().or(state.next_runner(id)).map_or_default(ToString::to_string),
         outdated_hypervisor: None,
         addresses: addresses::of(inner).map(|ip| ip.to_string()).collect(),
         // These two come from the report of the instance's host.
@@ -236,9 +231,9 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         memory_mib: request.memory_mib,
         disk_mib: request.disk_mib,
         owner: owner.to_owned(),
-        failover: failover.map(|failover| failover.to_string()).unwrap_or_default(),
+        failover: failover.map_or_default(|failover| failover.to_string()),
         priority: vm.map_or(0, |vm| vm.spec.priority.get().into()),
-        last_exit: inner.last_exit().map(Exit::code).unwrap_or_default().to_owned(),
+        last_exit: inner.last_exit().map_or_default(Exit::code).to_owned(),
         about_to_be_placed: Some(false),
         standby: None,
         previous_standby: None,

@@ -149,7 +149,7 @@ pub fn reboots(state: &State, lagging: &[NodeId], clock: Clock) -> Option<proto:
         RebootWait::Drain(_) | RebootWait::Boot(_) => None,
     });
     Some(proto::Reboots {
-        now: reboots.current.map(|node| state.name_of(node)).unwrap_or_default(),
+        now: reboots.current.map_or_default(|node| state.name_of(node)),
         left: reboots.pending.iter().map(|node| state.name_of(*node)).collect(),
         reason: reboots.halted.clone().or(wait).unwrap_or_default(),
         halted: reboots.halted.is_some(),

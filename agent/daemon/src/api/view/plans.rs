@@ -369,7 +369,7 @@ impl Planner<'_> {
     fn describe(&mut self, departure: &Departure, until: &str) -> Option<String> {
         let state = self.state;
         let id = &departure.instance;
-        let target = departure.outcome.target().map(|node| state.name_of(node)).unwrap_or_default();
+        let target = departure.outcome.target().map_or_default(|node| state.name_of(node));
         Some(match departure.outcome {
             DrainOutcome::Migrates(to) => self.describe_migration(id, to),
             DrainOutcome::Moves(_) if state.volumes_on(id).is_some() => {
@@ -492,7 +492,7 @@ impl Planner<'_> {
     }
 
     fn abandon(&mut self, id: &InstanceId) {
-        let host = self.state.volumes_on(id).map(|node| self.state.name_of(node)).unwrap_or_default();
+        let host = self.state.volumes_on(id).map_or_default(|node| self.state.name_of(node));
         self.plan.warnings.push(format!("the volumes of {id} on {host} are abandoned: it loses their data"));
         if let Some(standby) = self.state.standby(id) {
             self.plan
@@ -571,7 +571,7 @@ fn is_up(state: &State, id: &InstanceId) -> bool {
 /// Returns the name of the host on which an instance is placed, or an empty string.
 fn host_of(state: &State, id: &InstanceId) -> String {
     let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());
-    placement.map(|placement| state.name_of(placement.node)).unwrap_or_default()
+    placement.map_or_default(|placement| state.name_of(placement.node))
 }
 
 fn retained_volumes(state: &State, id: &InstanceId) -> Option<String> {

@@ -20,7 +20,7 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
     let mut problems = Vec::new();
     for (vm, rollout) in state.rollouts() {
         let wait = rollout_wait(state, &capacity, vm, clock);
-        let (waiting_for, hint) = wait.map(|wait| describe(state, vm, &wait)).unwrap_or_default();
+        let (waiting_for, hint) = wait.map_or_default(|wait| describe(state, vm, &wait));
         let is_blocked = rollout.reason.is_empty() && hint.is_some();
 
         problems.extend(failure(state, vm, rollout));

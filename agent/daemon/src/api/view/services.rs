@@ -21,13 +21,13 @@ pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
         };
         services.push(proto::Service {
             vm: vm.to_string(),
-            address: backends.address.map(|ip| ip.to_string()).unwrap_or_default(),
+            address: backends.address.map_or_default(|ip| ip.to_string()),
             dns_name,
             ports: service.publish.iter().map(|port| published(state, *port)).collect(),
             ready: backends.ready().map(|replica| format!("{vm}-{}", replica.number)).collect(),
             replicas: count(backends.declared),
             keeps_client_address: service.keep_client_address,
-            outbound_address: service.outbound_address.map(|ip| ip.to_string()).unwrap_or_default(),
+            outbound_address: service.outbound_address.map_or_default(|ip| ip.to_string()),
         });
 
         problems.extend(problem(state, vm, &backends));
@@ -39,12 +39,12 @@ pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
 fn published(state: &State, port: PublishedPort) -> proto::PublishedPort {
     let holder = port.address.and_then(|ip| state.holders().get(&ip));
     proto::PublishedPort {
-        address: port.address.map(|ip| ip.to_string()).unwrap_or_default(),
+        address: port.address.map_or_default(|ip| ip.to_string()),
         port: port.port.get().into(),
         last_port: port.last_port.map_or(0, |last| last.get().into()),
         guest_port: port.guest_port.get().into(),
         protocol: port.protocol.to_string(),
-        holder: holder.map(|holder| state.name_of(holder.node)).unwrap_or_default(),
+        holder: holder.map_or_default(|holder| state.name_of(holder.node)),
     }
 }
 

@@ -78,7 +78,7 @@ pub(super) fn limit_seconds(state: &State, node: NodeId) -> Result<u32, String> 
     if uses_shared_storage(state, node) {
         return Err(format!("a VM on {host} may have unsynced writes to shared storage"));
     }
-    match info.map(|info| info.suspension).unwrap_or_default() {
+    match info.map_or_default(|info| info.suspension) {
         SuspensionPolicy::UpTo { seconds } => Ok(seconds),
         SuspensionPolicy::Disabled => Err(format!("fence.max_suspend_seconds is 0 on {host}")),
         SuspensionPolicy::OldKernel => Err(format!("the kernel of {host} is older than 6.12, and cannot freeze KVM")),

@@ -82,7 +82,7 @@ fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, t
         (Some(_), Some(TaskPhase::Ended(exit))) => (TaskState::Failed, Some(exit)),
     };
     let turn = task.ordering;
-    let again = turn.retry.map(|again| again.to_string()).unwrap_or_default();
+    let again = turn.retry.map_or_default(|again| again.to_string());
     let (reason, is_imminent) = if shown != TaskState::Pending {
         (task.status_message(), false)
     } else if let Some(before) = state.task_blocker(id) {
@@ -99,14 +99,14 @@ fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, t
         name: id.to_string(),
         command: task.spec.command.clone(),
         state: shown.to_string(),
-        node: task.node.map(|node| state.name_of(node)).unwrap_or_default(),
+        node: task.node.map_or_default(|node| state.name_of(node)),
         since: task.phase_since.0,
-        exit: exit.map(|exit| exit.to_string()).unwrap_or_default(),
+        exit: exit.map_or_default(|exit| exit.to_string()),
         status: exit.and_then(|exit| if let Exit::Exited(status) = exit { Some(status) } else { None }),
         reason,
         cpus: task.spec.request.cpus,
         memory_mib: task.spec.request.memory_mib,
-        title: task.spec.terms.name.as_ref().map(ToString::to_string).unwrap_or_default(),
+        title: task.spec.terms.name.as_ref().map_or_default(ToString::to_string),
         again,
         about_to_be_placed: Some(is_imminent),
     }

@@ -83,7 +83,7 @@ pub fn of_manifest(state: &State, manifest: &Manifest) -> Vec<proto::TrialPlan> 
 /// `system` is that of `spec`, or `None` if the instance would get no address.
 fn plan(state: &State, id: &InstanceId, spec: &VmSpec, system: Option<&System>, current: &System) -> proto::TrialPlan {
     let hosts = Hosts::choose(state, id, spec, &[system.unwrap_or(current), current]);
-    let name = |node: Option<NodeId>| node.map(|node| state.name_of(node)).unwrap_or_default();
+    let name = |node: Option<NodeId>| node.map_or_default(|node| state.name_of(node));
     let spec = proto::TrialSpec {
         system: system.map(System::encode),
         control: Some(current.encode()),

@@ -26,13 +26,13 @@ pub fn problems(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> V
 
     let mut problems = Vec::new();
     for instance in context.instances.iter().map(ToString::to_string) {
-        let own_jobs = by_instance.get(instance.as_str()).map(Vec::as_slice).unwrap_or_default();
+        let own_jobs = by_instance.get(instance.as_str()).map_or_default(Vec::as_slice);
         problems.extend(of_instance(context, &instance, own_jobs, targets));
     }
 
     if targets.restic.is_some() {
         // A prune concerns the whole repository, so its job names no instance.
-        let repository_jobs = by_instance.get("").map(Vec::as_slice).unwrap_or_default();
+        let repository_jobs = by_instance.get("").map_or_default(Vec::as_slice);
         problems.extend(failed_prune(context, repository_jobs));
     }
     problems

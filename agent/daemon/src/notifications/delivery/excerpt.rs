@@ -31,7 +31,7 @@ fn percent_decode(text: &str) -> String {
         bytes.push(byte);
         bytes.extend(rest.bytes());
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// Returns the start of `response` as one printable line, with `***` in place of any part of `secrets`.

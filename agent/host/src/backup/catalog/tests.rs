@@ -128,7 +128,7 @@ proptest! {
         keep in 1..4_usize,
     ) {
         let entries: Vec<_> = (1..).zip(&history).map(|(number, (data, logs, _))| {
-            let logs = logs.map(|id| format!(" logs=L{id}")).unwrap_or_default();
+            let logs = logs.map_or_default(|id| format!(" logs=L{id}"));
             backup(&number.to_string(), number, &format!("data=D{data}{logs}"))
         }).collect();
         let earlier = entries.iter().zip(&history).take(history.len() - 1);

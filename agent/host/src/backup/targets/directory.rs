@@ -520,7 +520,7 @@ pub fn is_snapshot_name(name: &str) -> bool {
 
 /// Returns the sequence number and the hash in the name of a metadata copy.
 fn parse_copy_name(name: &str) -> Option<(u64, &str)> {
-    let (sequence, hash) = name.strip_prefix("backup-")?.strip_suffix(".json")?.split_once('-')?;
+    let (sequence, hash) = name.strip_circumfix("backup-", ".json")?.split_once('-')?;
     Some((sequence.parse().ok()?, hash))
 }
 

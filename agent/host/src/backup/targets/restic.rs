@@ -101,7 +101,7 @@ impl<'a> Repository<'a> {
 
     /// Returns the option that selects the snapshots of `group`.
     fn tag_filter(&self, group: &Group) -> String {
-        let cluster = group.metadata.cluster.map(|cluster| format!(",cluster={cluster}")).unwrap_or_default();
+        let cluster = group.metadata.cluster.map_or_default(|cluster| format!(",cluster={cluster}"));
         format!("{},backup={}{cluster}", instance_tags(&self.instance), group.name)
     }
 

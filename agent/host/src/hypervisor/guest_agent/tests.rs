@@ -37,7 +37,7 @@ impl FakeGuest {
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 for line in BufReader::new(&client).split(b'\n').map_while(Result::ok) {
-                    let request = serde_json::from_slice(line.strip_prefix(&[DELIMITER]).unwrap_or(&line)).unwrap();
+                    let request = serde_json::from_slice(line.trim_prefix(&[DELIMITER])).unwrap();
                     let response = served.lock().unwrap().execute(&request);
                     _ = (&client).write_all(&response);
                 }

@@ -84,8 +84,7 @@ impl QemuScript {
         if !program.rsplit('/').next()?.starts_with(PROGRAM_PREFIX) {
             return None;
         }
-        // `program` is a part of `text`.
-        let start = program.as_ptr().addr() - text.as_ptr().addr();
+        let start = text.substr_range(program)?.start;
         let program_end = start + text[start..].find(char::is_whitespace)?;
         let arguments = fragments(&text[program_end..]).map(str::to_owned).collect();
         Some(Self { script, path, program_end, arguments })
@@ -116,7 +115,8 @@ impl QemuScript {
             (self.version().is_some_and(|(major, _)| major < MIN_QEMU_VERSION), Blocker::OldQemu),
         ];
         // QEMU uses the last one.
-        let cpu = arguments.windows(2).rfind(|pair| pair[0] == "-cpu").and_then(|pair| pair[1].split(',').next());
+        let cpu =
+            arguments.array_windows().rfind(|[option, _]| option == "-cpu").and_then(|[_, cpu]| cpu.split(',').next());
         match (blockers.into_iter().find(|(is_found, _)| *is_found), cpu) {
             (Some((_, blocker)), _) => Mobility::Blocked(blocker),
             (None, Some("host" | "max")) => Mobility::HostCpu,
@@ -175,7 +175,7 @@ impl QemuScript {
     /// Returns whether the guest can start paused, with a monitor through which the relay can resume it.
     pub fn can_start_paused(&self) -> bool {
         let arguments = &self.arguments;
-        let monitor = arguments.windows(2).find(|pair| pair[0] == "-qmp").map(|pair| &pair[1]);
+        let monitor = arguments.array_windows().find(|[option, _]| option == "-qmp").map(|[_, address]| address);
         let is_server = |option| matches!(option, "server" | "server=on");
         let listens = monitor.is_some_and(|monitor| monitor.starts_with("unix:") && monitor.split(',').any(is_server));
         self.runs_as_text() && listens && !arguments.iter().any(|argument| argument == "-S")

@@ -28,7 +28,7 @@ pub fn writable_shares(runner: &Runner, arguments: &[(String, String)], systems:
         found.extend(share.map(|(source, tag)| (source.to_owned(), tag.to_owned())));
     }
     for share in runner.virtiofs_shares() {
-        if !share.source.as_os_str().is_empty() && !is_read_only_virtiofs(runner, &share.tag) {
+        if !share.source.is_empty() && !is_read_only_virtiofs(runner, &share.tag) {
             found.push((share.source.display().to_string(), share.tag));
         }
     }

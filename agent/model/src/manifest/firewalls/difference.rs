@@ -19,7 +19,7 @@ pub fn differences(before: &Manifest, after: &Manifest) -> Vec<Difference> {
 
 fn effective(manifest: &Manifest, vm: &VmName) -> Firewall {
     let [inbound, outbound] = Direction::ALL.map(|direction| manifest.firewall_rules(vm, direction).map(<[_]>::to_vec));
-    let addresses = manifest.firewalls.get(vm).map(|own| own.addresses.clone()).unwrap_or_default();
+    let addresses = manifest.firewalls.get(vm).map_or_default(|own| own.addresses.clone());
     Firewall { inbound, outbound, addresses, exempt: false }
 }
 

@@ -159,7 +159,7 @@ fn check(valid: &Value, seed: u64) -> Result<Manifest, Vec<&'static str>> {
                 assert!(leads_into(&document, path), "{json} does not have the path of this error: {error}");
             }
             let unvalidated = serde_json::from_str::<Manifest>(&json);
-            Err(unvalidated.as_ref().map(broken_rules).unwrap_or_default())
+            Err(unvalidated.as_ref().map_or_default(broken_rules))
         }
     }
 }

@@ -102,8 +102,8 @@ impl WantedLink {
     /// Returns the commands that create or correct the link.
     fn commands(&self, links: &Links) -> String {
         let Self { name, kind, mtu, .. } = self;
-        let mac = self.mac.as_ref().map(|mac| format!(" address {mac}")).unwrap_or_default();
-        let master = self.master.as_ref().map(|bridge| format!(" master {bridge}")).unwrap_or_default();
+        let mac = self.mac.as_ref().map_or_default(|mac| format!(" address {mac}"));
+        let master = self.master.as_ref().map_or_default(|bridge| format!(" master {bridge}"));
 
         let mut batch = String::new();
         if links.index(name).is_none() {

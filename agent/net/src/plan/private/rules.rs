@@ -84,7 +84,7 @@ fn add_sets(rules: &mut Ruleset, directory: &Directory, networks: &[Network]) {
 /// has only its published ports.
 fn host_ports(ports: &HostPorts, directory: &Directory) -> Vec<String> {
     let floating = braced(directory.services.floating_addresses().collect::<BTreeSet<_>>());
-    let not_floating = floating.map(|all| format!("ct original ip daddr != {all} ")).unwrap_or_default();
+    let not_floating = floating.map_or_default(|all| format!("ct original ip daddr != {all} "));
     let by_protocol = ports.iter().filter_map(|(protocol, ports)| {
         Some(format!("{not_floating}meta l4proto {protocol} ct original proto-dst {}", braced(ports)?))
     });

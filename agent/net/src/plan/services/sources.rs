@@ -117,7 +117,7 @@ impl Sources {
     }
 
     fn to_outside(&self) -> String {
-        braced(&self.within_cluster).map(|all| format!("ip daddr != {all}")).unwrap_or_default()
+        braced(&self.within_cluster).map_or_default(|all| format!("ip daddr != {all}"))
     }
 
     /// Adds the rules of the outbound addresses to the table that masquerades guests.

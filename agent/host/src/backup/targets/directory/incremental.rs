@@ -65,7 +65,7 @@ impl Plan {
             Incremental { bitmap: self.tracking.next.clone(), read_bytes: 0, stored_bytes: 0, verified: true };
         let mut writer = Writer { path, reader, progress, summary, written: Vec::new() };
         for (image, bytes) in &metadata.images {
-            let base = self.base.as_ref().map(|base| base.image(image, *bytes, capture)).unwrap_or_default();
+            let base = self.base.as_ref().map_or_default(|base| base.image(image, *bytes, capture));
             let stored = writer.write_image(image, capture, &base)?;
             metadata.checksums.insert(image.clone(), pieces::checksum(&stored));
         }

@@ -73,7 +73,7 @@ pub fn instance_tags(instance: &InstanceId) -> String {
 
 /// Returns the argument that tags the snapshots of a new backup.
 pub fn all_tags(name: &str, metadata: &BackupMetadata) -> String {
-    let cluster = metadata.cluster.map(|cluster| format!(",cluster={cluster}")).unwrap_or_default();
+    let cluster = metadata.cluster.map_or_default(|cluster| format!(",cluster={cluster}"));
     let encoded = BASE64URL_NOPAD.encode(&serde_json::to_vec(metadata).expect("metadata has only string keys"));
     format!("{}{cluster},backup={name},metadata={encoded}", instance_tags(&metadata.instance))
 }

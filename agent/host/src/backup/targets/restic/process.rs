@@ -150,7 +150,7 @@ impl<'a> Process<'a> {
                 Err(io::Error::other(retry))
             }
             retry => {
-                self.progress.set_detail(retry.map(|retry| format!("restic: {retry}")).unwrap_or_default());
+                self.progress.set_detail(retry.map_or_default(|retry| format!("restic: {retry}")));
                 Ok(())
             }
         }
