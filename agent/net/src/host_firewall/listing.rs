@@ -83,12 +83,15 @@ impl<'a> Ruleset<'a> {
         })
     }
 
-    /// Returns the tables that have a reverse-path filter with no exemption for the bridge.
+    /// Returns the tables that have a strict reverse-path filter with no exemption for the bridge.
     pub fn reverse_path_filters(&self, bridge: &str, families: Families) -> Vec<String> {
         self.tables(families, |table| {
             let is_filter = |chain: &&Chain<'_>| chain.is_named("rpfilter") || chain.has(&["fib", "saddr"]);
             let chains = || table.chains.iter().filter(is_filter);
-            chains().any(|chain| chain.has(&["drop"]))
+            // A loose filter, the default since NixOS 26.11, accepts a source that is routed through any interface.
+            let is_loose = chains().any(|chain| chain.has(&["fib", "saddr"]) && !chain.has(&["fib", "saddr", "iif"]));
+            !is_loose
+                && chains().any(|chain| chain.has(&["drop"]))
                 && !chains().any(|chain| chain.has(&[bridge, "accept"]) || chain.has(&[bridge, "return"]))
         })
     }
@@ -172,6 +175,9 @@ table netdev blixard {
         assert_eq!(rules.reverse_path_filters("br1", BOTH), ["inet nixos-fw"]);
         assert_eq!(rules.reverse_path_filters("br-dmz", BOTH), [""; 0]);
         assert_eq!(rules.reverse_path_filters("br1", Families { ipv4: false, ipv6: false }), [""; 0]);
+
+        let loose = LISTING.replace("mark . iif oif", "mark oif");
+        assert_eq!(Ruleset::parse(&loose).reverse_path_filters("br1", BOTH), [""; 0]);
     }
 
     #[test]
