@@ -73,8 +73,7 @@ pub fn orphans(sources: &[Source]) -> Vec<String> {
             let wanted = [format!("{folder}/{name}.rs"), format!("{folder}/{name}/mod.rs")];
             waiting.extend(sources.iter().filter(|other| wanted.contains(&other.path)));
         }
-        let elsewhere =
-            source.text.lines().filter_map(|line| line.trim().strip_prefix("#[path = \"")?.strip_suffix("\"]"));
+        let elsewhere = source.text.lines().filter_map(|line| line.trim().strip_circumfix("#[path = \"", "\"]"));
         for path in elsewhere {
             let ups = path.matches("../").count();
             let folder = source.path.rsplitn(ups + 2, '/').last().unwrap_or("");
@@ -167,7 +166,8 @@ pub fn switched_off(sources: &[Source]) -> Vec<String> {
             }
         }
         // The template's example offers a choice as a commented line, which `check_parts.py` evaluates.
-        let comments = if source.path == "hosts/web.nix" { "" } else { source.comments.as_str() };
+        let is_example = source.path == "hosts/web.nix" || source.path.ends_with("/template/web.nix");
+        let comments = if is_example { "" } else { source.comments.as_str() };
         for (number, line) in numbered(comments) {
             if is_code(line.trim_start().trim_start_matches('/').trim()) {
                 found.push(source.at(number, "code in a comment: remove it"));
