@@ -48,7 +48,8 @@ def switch(host: Host, system: str, timeout: int) -> None:
 
 def only_guests_failed(log: str) -> bool:
     """Reads the log of a switch, because the exit status for failed units replaces that of any other failure."""
-    if re.search(r"^(Failed to run activate script|warning: user activation for .* failed)", log, re.MULTILINE):
+    others = r"^(Failed to run activate script|warning: user activation for .* failed|warning: failed to stat .* for user)"
+    if re.search(others, log, re.MULTILINE):
         return False
     lists = re.findall(r"^warning: the following units failed: (.*)", log, re.MULTILINE)
     jobs = re.findall(r"^Failed to (?:start|stop|restart|reload) (\S+)", log, re.MULTILINE)

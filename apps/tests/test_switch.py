@@ -65,7 +65,8 @@ class Verdicts(unittest.TestCase):
         guests = "warning: the following units failed: blixard-auto@db-0.service, blixard-vm@web-0.service"
         self.assertTrue(switch.only_guests_failed(guests))
         for log in ["", f"{guests}, blixard.service", f"Failed to run activate script\n{guests}",
-                    f"Failed to start local-fs.target\n{guests}", f"warning: user activation for root failed\n{guests}"]:
+                    f"Failed to start local-fs.target\n{guests}", f"warning: user activation for root failed\n{guests}",
+                    f"warning: failed to stat /run/user/0 for user root; skipping: I/O error\n{guests}"]:
             self.assertFalse(switch.only_guests_failed(log), log)
 
 
