@@ -88,6 +88,11 @@ impl Runner {
         self.script().contains(LOGIN_KEY_FILE)
     }
 
+    /// Returns whether the kernel's command line starts a NixOS system.
+    pub fn boots_nixos(&self) -> bool {
+        self.script().contains(" init=/nix/store/")
+    }
+
     pub fn has_display(&self) -> bool {
         self.script().contains(VNC_SOCKET)
     }
@@ -123,7 +128,7 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Like [`read_bytes`], for a script, which need not be UTF-8.
 fn read_text(path: &Path) -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&read_bytes(path)?).into_owned())
+    Ok(String::from_utf8_lossy_owned(read_bytes(path)?))
 }
 
 /// Returns the lines of a file that are not blank, or none if it cannot be read.

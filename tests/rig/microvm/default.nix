@@ -208,15 +208,17 @@ let
         ${observed} ${workload.backends observer} ${shared} ${resumes}
     '';
 
-  # Like microvm.nix's script under systemd, this returns after half a second even if the guest is still running.
+  # Like microvm.nix's script, this presses the power button, and then polls the monitor until QEMU has exited.
   shutdown = instance: ''
     #!/bin/sh
     [ -S ${instance}.sock ] || exit 0
-    key() { printf '{"type":"key","data":{"down":true,"key":{"type":"qcode","data":"%s"}}}' "$1"; }
     (
       echo '{"execute":"qmp_capabilities"}'
-      echo '{"execute":"input-send-event","arguments":{"events":['"$(key ctrl),$(key alt),$(key delete)"']}}'
+      echo '{"execute":"system_powerdown"}'
     ) | ${socat}/bin/socat STDIO UNIX:${instance}.sock,shut-none
+    while ${socat}/bin/socat -u /dev/null UNIX:${instance}.sock 2>/dev/null; do
+      sleep 1
+    done
   '';
 
   tapUp = tap: ''

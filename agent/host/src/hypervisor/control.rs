@@ -65,7 +65,7 @@ impl ControlSocket {
     }
 
     fn parse(hypervisor: &str, arguments: &[&str], pid: Pid, work_dir: &Path) -> Option<Self> {
-        let value = |flag: &str| arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
+        let value = |flag: &str| arguments.array_windows().find(|[option, _]| *option == flag).map(|[_, value]| *value);
         let (protocol, socket) = match hypervisor {
             "qemu" | "stratovirt" => (Protocol::Qmp, value("-qmp")?.strip_prefix("unix:")?),
             "cloud-hypervisor" => (Protocol::CloudHypervisor, value("--api-socket")?),
@@ -74,13 +74,20 @@ impl ControlSocket {
             _ => return None,
         };
         let socket = socket.split(',').next()?;
-        let socket = work_dir.join(socket.strip_prefix("path=").unwrap_or(socket));
+        let socket = work_dir.join(socket.trim_prefix("path="));
         Some(Self { protocol, is_in_work_dir: socket.parent() == Some(work_dir), socket, pid })
     }
 
-    /// Presses QEMU's ACPI power button. Its runners send Ctrl-Alt-Del, which only the `microvm` machine receives.
+    /// Presses QEMU's ACPI power button.
     pub(crate) fn power_down(&self) -> io::Result<()> {
         self.monitor(POWERDOWN_TIMEOUT)?.execute("system_powerdown", &json!({})).map(drop).map_err(io::Error::other)
+    }
+
+    /// Presses Ctrl-Alt-Del on QEMU's keyboard.
+    pub(crate) fn press_ctrl_alt_del(&self) -> io::Result<()> {
+        let keys = ["ctrl", "alt", "delete"].map(|key| json!({ "type": "qcode", "data": key }));
+        let sent = self.monitor(POWERDOWN_TIMEOUT)?.execute("send-key", &json!({ "keys": keys }));
+        sent.map(drop).map_err(io::Error::other)
     }
 
     pub(super) fn is_qmp(&self) -> bool {
@@ -109,7 +116,7 @@ impl ControlSocket {
                 command.args([choose("suspend", "resume"), name]).current_dir(directory).stdin(Stdio::null());
                 let run = || output_within(&mut command, PAUSE_TIMEOUT);
                 let status = run_beside(self.pid, Signals::Confined, run)??.status;
-                status.success().then_some(()).ok_or_else(|| io::Error::other(format!("crosvm failed: {status}")))
+                status.success().ok_or_else(|| io::Error::other(format!("crosvm failed: {status}")))
             }
         }
     }

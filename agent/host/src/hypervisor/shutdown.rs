@@ -59,7 +59,7 @@ impl Hypervisor<'_> {
                 by_agent.request();
             }
             // Use QMP first: QEMU serves one client at a time, and the script may stay connected.
-            let is_delivered = self.press_power_button();
+            let is_delivered = self.request_by_monitor();
             let script = spawn_script(&program, self.work_dir, self.pid)?;
             Ok(ShutdownRequest { is_delivered, script })
         };
@@ -67,10 +67,19 @@ impl Hypervisor<'_> {
     }
 
     /// Returns whether the hypervisor is QEMU, and has accepted the request.
-    fn press_power_button(&self) -> bool {
-        self.runner.uses_hypervisor("qemu")
-            && ControlSocket::find(&(self.processes)(), "qemu", self.work_dir)
-                .is_some_and(|control| control.power_down().is_ok())
+    fn request_by_monitor(&self) -> bool {
+        if !self.runner.uses_hypervisor("qemu") {
+            return false;
+        }
+        let Some(control) = ControlSocket::find(&(self.processes)(), "qemu", self.work_dir) else { return false };
+        let is_delivered = control.power_down().is_ok();
+
+        // The power button needs logind, which runs neither in the initrd nor in emergency mode. systemd itself handles the
+        // keys, but another system may reset without a sync. A machine without a keyboard refuses them.
+        if is_delivered && self.runner.boots_nixos() {
+            _ = control.press_ctrl_alt_del();
+        }
+        is_delivered
     }
 }
 

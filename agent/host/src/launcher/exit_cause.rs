@@ -59,7 +59,7 @@ fn cause(exit: Exit, evidence: Evidence) -> Option<ExitCause> {
         _ => verdict.killed,
     };
     match console.filter(explains_exit).map(|verdict| verdict.cause) {
-        // Most runners request a shutdown with Ctrl-Alt-Del, which a guest handles as a reboot.
+        // A shutdown may be requested with Ctrl-Alt-Del, which a guest handles as a reboot.
         Some(ExitCause::Reboot) if stop.is_some() => stop,
         None if exit.is_success() => stop,
         seen => seen,

@@ -104,9 +104,15 @@ with subtest("a new stop timeout applies without a restart, and a forced stop do
     expect("deaf", "stopped", "stop-timeout", "killed after the stop timeout", "stopped")
     expect("mute", "stopped", "no-shutdown-request", "killed because no shutdown request could be sent", "stopped")
 
-with subtest("a paused guest that misses Ctrl-Alt-Del, as on q35, is shut down by the power button"):
+with subtest("a NixOS guest that ignores the power button, as in emergency mode, is shut down by Ctrl-Alt-Del"):
+    wait_for_answer(alpha, "web-0")
+    alpha.succeed("blixard ssh web rm /etc/acpi/PWRF/00000080", "blixard vm stop web", timeout=MAX_WAIT)
+    assert wait_for_state(alpha, "web-0", "stopped")["lastExit"] == "shutdown"
+    alpha.succeed("blixard vm start web")
+
+with subtest("a paused guest of another system, whose script sends nothing, is shut down by the power button"):
     before = wait_for_answer(alpha, "web-0")
-    no_keys = "printf '#!/bin/sh\\n' > bin/microvm-shutdown"
+    no_keys = "printf '#!/bin/sh\\n' > bin/microvm-shutdown && sed -i 's/ init=/ system=/' bin/microvm-run"
     wanted["vms"]["web"]["runners"] = [add_changed_runner(alpha, wanted["vms"]["web"]["runners"][0], no_keys)]
     apply(alpha, wanted)
     wait_for("a new boot", lambda: answer(alpha, "web-0"), lambda text: "web-0" in text and text != before)
