@@ -62,7 +62,7 @@ in
           "/dev/net/tun rw"
           "/dev/vhost-net rw"
         ];
-        # For the network, its DHCP server and the guest agent's socket. The runner has none of them.
+        # For the network, its DHCP server, the guest agent's socket and the host's mounts. The runner has none of them.
         CapabilityBoundingSet = [
           "CAP_CHOWN"
           "CAP_DAC_OVERRIDE"
@@ -71,6 +71,7 @@ in
           "CAP_NET_RAW"
           "CAP_SETGID"
           "CAP_SETUID"
+          "CAP_SYS_PTRACE"
         ];
         # It would block openat2, with which virtiofsd keeps the guest within a share.
         RestrictSUIDSGID = false;

@@ -106,12 +106,13 @@ let
             "-${cfg.settings.node.data_dir}/vms"
           ];
           # The launcher needs these to create taps and chown the working directory, before it drops privileges and
-          # executes the runner.
+          # executes the runner. With CAP_SYS_PTRACE, it opens the host's own mounts, to keep them busy.
           CapabilityBoundingSet = [
             "CAP_CHOWN"
             "CAP_NET_ADMIN"
             "CAP_SETGID"
             "CAP_SETUID"
+            "CAP_SYS_PTRACE"
           ];
           DevicePolicy = "closed";
           DeviceAllow = [
@@ -507,12 +508,13 @@ in
               cfg.settings.node.data_dir != "/var/lib/blixard"
             ) "-${cfg.settings.node.data_dir}/tasks";
             # The launcher needs these to chown the scratch directory before it drops privileges, and to remove it
-            # afterwards.
+            # afterwards. CAP_SYS_PTRACE has the same use as for a VM.
             CapabilityBoundingSet = [
               "CAP_CHOWN"
               "CAP_DAC_OVERRIDE"
               "CAP_SETGID"
               "CAP_SETUID"
+              "CAP_SYS_PTRACE"
             ];
             # A task may be a microVM, whose hypervisor sandboxes itself.
             DevicePolicy = "closed";

@@ -7,10 +7,12 @@
 //! 2. A view depends only on what no hypervisor can write: the store, the run directory, and trusted [`links`].
 //! 3. Its paths are resolved as the VM user, so it grants nothing that this user lacks.
 //! 4. A layer that the host lacks or denies is skipped, and reported as a [`Gap`].
+//! 5. The host cannot unmount a file system that stays in use through a VM's view; see [`host_namespace`].
 
 pub(crate) mod aliases;
 mod domain;
 mod gap;
+mod host_namespace;
 pub mod links;
 mod root;
 
@@ -36,6 +38,7 @@ use crate::runner::host_paths::{self, HostPaths};
 use crate::shell::word;
 pub use domain::Signals;
 pub use gap::{Gap, GapRecord, gaps_of, instances_by_gap};
+use host_namespace::HostNamespace;
 use links::{LinkError, LinkPolicy};
 use root::{Entry, Layout, RootError};
 
@@ -47,6 +50,8 @@ const SYSTEM: &str = "/bin /dev /lib /lib32 /lib64 /nix/store /proc /sbin /sys /
 const HOST_SOCKETS: [&str; 2] = ["/nix/var/nix/daemon-socket", "/run/dbus"];
 /// A view has only the files in these directories that it names.
 const BLIXARD_FILES: [&str; 2] = ["/etc/blixard", "/run/blixard-shares"];
+/// Where `/etc/resolv.conf` leads while the host runs systemd-resolved.
+const RESOLVED_DIRECTORY: &str = "/run/systemd/resolve";
 const SHARED_MEMORY: &str = "/dev/shm";
 const TERMINALS: &str = "/dev/pts";
 
@@ -61,6 +66,9 @@ pub struct Confinement {
     hidden: BTreeSet<PathBuf>,
     /// Like `hidden`, but nothing in them is ever shown, apart from `directory`.
     forbidden: BTreeSet<PathBuf>,
+    /// The directories that daemons outside the view serve to the guest.
+    served: Vec<PathBuf>,
+    host: Option<HostNamespace>,
     gaps: Vec<Gap>,
 }
 
@@ -81,6 +89,8 @@ impl Confinement {
             shown: SYSTEM.split_whitespace().map(PathBuf::from).collect(),
             hidden: BLIXARD_FILES.map(PathBuf::from).into(),
             forbidden: [RUN_DIR.into()].into(),
+            served: Vec::new(),
+            host: None,
             gaps: Vec::new(),
         }
     }
@@ -106,6 +116,7 @@ impl Confinement {
     /// Like [`Self::new`], with the paths of a runner.
     pub fn of_runner(uid: u32, data_dir: &Path, work_dir: &Path, runner: &Runner) -> Self {
         let mut view = Self::new(uid, data_dir, work_dir, &runner.host_paths());
+        view.served = runner.virtiofs_shares().into_iter().map(|share| share.source).collect();
         if runner.script().has_own_network() {
             view.allow_user_networking();
         }
@@ -135,6 +146,23 @@ impl Confinement {
         self.gaps.push(gap);
     }
 
+    /// Prepares the host for a view that lasts as long as the calling unit. The calling thread must be root's.
+    ///
+    /// A failure is only logged, because the programs can run without this.
+    pub fn attach_to_host(&mut self) {
+        let attached = HostNamespace::open().and_then(|host| {
+            let host = self.host.insert(host);
+            // A switch of the host may enable systemd-resolved later, and a view cannot get another directory.
+            if self.shown.contains(Path::new(RESOLVED_DIRECTORY)) {
+                host.create_directory(Path::new(RESOLVED_DIRECTORY))?;
+            }
+            Ok(())
+        });
+        if let Err(error) = attached {
+            eprintln!("blixard launcher: cannot prepare the host's file systems for the view: {error}");
+        }
+    }
+
     /// Shows the host, with the shared memory of its other users.
     fn show_host(&mut self) {
         self.show("/");
@@ -149,6 +177,7 @@ impl Confinement {
     /// shown by itself goes stale when the host replaces it.
     fn allow_user_networking(&mut self) {
         self.show("/etc");
+        self.show(RESOLVED_DIRECTORY);
         let resolver = canonical(Path::new("/etc/resolv.conf"));
         if let Some(directory) = resolver.parent().filter(|parent| !is_top_level(parent)) {
             self.show(directory);
@@ -201,10 +230,19 @@ impl Confinement {
             root::unshare(UnshareFlags::NEWNS)?;
             let mounts = self.mounts();
             let opened = unnamed_directories(&mounts);
-            root::enter(self.layout(mounts)).map(|()| opened)
+            let layout = self.layout(mounts);
+            let used = self.used_paths(&layout);
+            root::enter(layout).map(|()| (opened, used))
         })?;
         match entered {
-            Ok(opened) => {
+            Ok((opened, used)) => {
+                // The holders start before the domain, so that no program in the view can reach their descriptors.
+                if let Some(host) = self.host.take()
+                    && let Err(error) = host.hold_mounts(&used)
+                {
+                    eprintln!("blixard launcher: cannot keep the host from unmounting the view's files: {error}");
+                }
+
                 // On shared storage, an instance has a second directory with its name.
                 let own_name = self.directory.as_ref().and_then(|own| own.file_name());
                 let shared = opened.iter().filter(|directory| directory.file_name() != own_name);
@@ -247,6 +285,15 @@ impl Confinement {
             layout.insert(source.path, Entry::Host(source.entry));
         }
         layout
+    }
+
+    /// Returns a path in each file system that stays in use while the view exists, apart from those of the system.
+    fn used_paths(&self, layout: &Layout) -> Vec<PathBuf> {
+        let shown = layout.iter().filter(|(path, entry)| matches!(entry, Entry::Host(_)) && !is_of_system(path));
+        // The host's unmount does not propagate to a mount in which the view has hidden something.
+        let covering = root::covering(layout).filter_map(Path::parent);
+        let own = shown.map(|(path, _)| path.as_path()).chain(covering);
+        own.map(Path::to_owned).chain(self.served.clone()).collect()
     }
 
     fn mounts(&self) -> Vec<Mount> {

@@ -99,6 +99,7 @@ limits! {
     GUEST_ADDRESSES = 16, "addresses", "addresses that `status` shows from one guest agent";
     SAVED_FILES = command::MAX_SAVED_BYTES, "bytes", "saved files of one instance, packed";
     RUNNER_FILE = 16 << 20, "bytes", "script or metadata file of a runner";
+    STALE_BIND_MOUNT = 16 << 20, "bytes", "deleted file that a VM sees through a bind mount";
     STORE_PATHS_FILE = 256 << 20, "bytes", "file in `manifest.store_paths`";
     ANSWER = 1024, "bytes", "answer to a prompt";
 

@@ -113,7 +113,7 @@ impl LinkPolicy {
         let mut links = self.in_directory();
         for path in self.paths.named.iter().filter(|path| path.is_relative()) {
             if let Some(directory) = &self.directory
-                && let Err(ResolveError::Refused(first)) = resolve(&directory.join(path), |_| false)
+                && let Some(first) = first_link(&directory.join(path))
                 && !links.contains(&first)
                 && !self.will_be_replaced(&first.path)
             {
@@ -142,7 +142,7 @@ impl LinkPolicy {
     pub(super) fn in_directory(&self) -> Vec<Link> {
         let entries = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
         let paths = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink()));
-        let links = paths.filter_map(|entry| Link::read(entry.path(), &Pinned::open(&entry.path()).ok()?).ok());
+        let links = paths.filter_map(|entry| first_link(&entry.path()));
         links.filter(|link| !self.will_be_replaced(&link.path)).collect()
     }
 
@@ -157,11 +157,21 @@ impl LinkPolicy {
     }
 
     fn has_trusted_owner(&self, link: &Link) -> bool {
-        link.owner == 0 || (link.owner != self.vm_uid && !self.is_inside(&link.path))
+        // sops-nix gives a link to the owner of its secret, in a directory in which no hypervisor can have made it.
+        let is_out_of_reach = link.sole_writer.is_some_and(|writer| writer != self.vm_uid);
+        link.owner == 0 || (!self.is_inside(&link.path) && (link.owner != self.vm_uid || is_out_of_reach))
     }
 
     fn is_named(&self, target: &Path) -> bool {
         target.is_absolute() && self.paths.named.contains(target)
+    }
+}
+
+/// Returns the first link on the way to `path`, without following it.
+fn first_link(path: &Path) -> Option<Link> {
+    match resolve(path, |_| false) {
+        Err(ResolveError::Refused(link)) => Some(link),
+        _ => None,
     }
 }
 
@@ -171,7 +181,7 @@ fn is_in_store(path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{lchown, symlink};
+    use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
 
     use super::*;
 
@@ -190,9 +200,31 @@ mod tests {
             ("/srv/a.img", "b.img", 990, false),
             ("/home/alice/disks", "/srv", 1000, true),
         ] {
-            let link = Link { path: path.into(), target: target.into(), owner };
+            let link = Link { path: path.into(), target: target.into(), owner, sole_writer: None };
             assert_eq!(policy.is_trusted(&link), is_trusted, "{link:?}");
         }
+    }
+
+    #[test]
+    fn as_root_a_link_of_the_vm_user_is_trusted_in_a_directory_that_this_user_cannot_write() {
+        let top = tempfile::tempdir().unwrap();
+        let [own, keys] = ["own", "keys"].map(|name| top.path().join(name));
+        for directory in [&own, &keys] {
+            fs::create_dir(directory).unwrap();
+            symlink(top.path(), directory.join("key")).unwrap();
+            lchown(directory.join("key"), Some(990), None).unwrap();
+        }
+
+        let policy = LinkPolicy::new(990, &own, &HostPaths::default());
+        for (owner, mode, is_trusted) in
+            [(0, 0o755, true), (1000, 0o711, true), (990, 0o555, false), (0, 0o775, false), (0, 0o1757, false)]
+        {
+            lchown(&keys, Some(owner), None).unwrap();
+            fs::set_permissions(&keys, fs::Permissions::from_mode(mode)).unwrap();
+            assert_eq!(policy.resolve(&keys.join("key")).is_ok(), is_trusted, "owner {owner}, mode {mode:o}");
+        }
+        // Root owns a working directory while it changes the VM user's id.
+        assert!(policy.resolve(&own.join("key")).is_err());
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use blixard_model::limits;
+use blixard_sys::input;
 use rustix::fs::CWD;
 use rustix::io::Errno;
 use rustix::mount::{
@@ -86,7 +88,7 @@ fn fill(layout: &Layout, trees: &BTreeMap<&Path, OwnedFd>) -> Result<(), RootErr
 fn without_redundant(layout: Layout) -> Layout {
     let mut kept = Layout::new();
     for (path, entry) in layout {
-        let enclosing = path.ancestors().skip(1).find_map(|ancestor| kept.get(ancestor));
+        let enclosing = enclosing(&kept, &path);
         let is_visible = matches!(enclosing, Some(Entry::Host(_)));
         let is_shown = matches!(entry, Entry::Host(_) | Entry::Link(_));
         if enclosing.is_none() || is_shown != is_visible {
@@ -94,6 +96,16 @@ fn without_redundant(layout: Layout) -> Layout {
         }
     }
     kept
+}
+
+/// Returns the hidden paths that are within something that is shown.
+pub fn covering(layout: &Layout) -> impl Iterator<Item = &Path> {
+    let hidden = layout.iter().filter(|(_, entry)| matches!(entry, Entry::Empty | Entry::Closed));
+    hidden.map(|(path, _)| path.as_path()).filter(|path| matches!(enclosing(layout, path), Some(Entry::Host(_))))
+}
+
+fn enclosing<'a>(layout: &'a Layout, path: &Path) -> Option<&'a Entry> {
+    path.ancestors().skip(1).find_map(|ancestor| layout.get(ancestor))
 }
 
 fn clone_trees(layout: &Layout) -> io::Result<BTreeMap<&Path, OwnedFd>> {
@@ -115,15 +127,40 @@ fn attach(path: &Path, entry: &Entry, trees: &BTreeMap<&Path, OwnedFd>) -> io::R
     match entry {
         Entry::Host(source) => {
             create_mount_point(&at, source)?;
-            move_mount(&trees[path], "", CWD, &at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+            match move_mount(&trees[path], "", CWD, &at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH) {
+                Err(Errno::NOENT) => copy_deleted(source, &at)?,
+                moved => moved?,
+            }
         }
         Entry::Link(target) => create_parent(&at).and_then(|()| symlink(target, &at))?,
-        Entry::Empty => mount("blixard", &at, "tmpfs", INERT, c"mode=755")?,
-        Entry::Closed => mount_bind("/dev/null", &at)?,
+        Entry::Empty => cover(&at, || mount("blixard", &at, "tmpfs", INERT, c"mode=755"))?,
+        Entry::Closed => cover(&at, || mount_bind("/dev/null", &at))?,
         Entry::SharedMemory => mount("shm", &at, "tmpfs", INERT, c"mode=1777")?,
         Entry::Terminals => mount("devpts", &at, "devpts", MountFlags::NOSUID, c"newinstance,ptmxmode=666")?,
     }
     Ok(())
+}
+
+/// Fills the mount point of a source that the kernel refuses to mount, because it has been deleted. The host still has it
+/// through a stale bind mount, as after an editor has replaced the file.
+fn copy_deleted(source: &Pinned, at: &Path) -> io::Result<()> {
+    // A deleted directory is empty, like the mount point.
+    if source.metadata.is_dir() {
+        return Ok(());
+    }
+    // Writes to a copy would be lost.
+    if !source.metadata.is_file() || super::is_writable(&source.path()) {
+        return Err(io::Error::other("it is a bind mount of a deleted file\nhint: unmount it, and mount it again"));
+    }
+    fs::write(at, input::read_file(source.path(), limits::STALE_BIND_MOUNT)?)
+}
+
+/// Hides `at` with a mount. The kernel mounts nothing on a stale bind mount, so the view loses that first.
+fn cover(at: &Path, mount: impl Fn() -> Result<(), Errno>) -> Result<(), Errno> {
+    match mount() {
+        Err(Errno::NOENT) => unmount(at, UnmountFlags::DETACH).and_then(|()| mount()),
+        mounted => mounted,
+    }
 }
 
 /// Makes what is hidden read-only, or a runner could create a missing volume in memory. This also keeps `/dev/null` from
@@ -148,7 +185,7 @@ fn create_parent(path: &Path) -> io::Result<()> {
 }
 
 fn staged(path: &Path) -> PathBuf {
-    Path::new(STAGE).join(path.strip_prefix("/").unwrap_or(path))
+    Path::new(STAGE).join(path.trim_prefix("/"))
 }
 
 /// Makes the stage the root directory, and detaches the previous one; see `pivot_root(2)`.

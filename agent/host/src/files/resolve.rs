@@ -1,6 +1,7 @@
 //! Resolves a path one component at a time, so that the caller decides about each symlink before it is followed.
 
 use std::ffi::OsString;
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
@@ -19,6 +20,8 @@ pub struct Link {
     pub path: PathBuf,
     pub target: PathBuf,
     pub owner: u32,
+    /// The owner of its directory, if no other user but root can write to that.
+    pub sole_writer: Option<u32>,
 }
 
 pub struct Resolved {
@@ -44,12 +47,14 @@ impl From<io::Error> for ResolveError {
 }
 
 impl Link {
-    /// Reads the link `entry`, which is at `path`.
+    /// Reads the link `entry`, which is at `path` in `directory`.
     ///
     /// # Errors
     /// The entry is no link.
-    pub fn read(path: PathBuf, entry: &Pinned) -> io::Result<Self> {
-        Ok(Self { path, target: entry.link_target()?, owner: entry.metadata.uid() })
+    pub fn read(path: PathBuf, entry: &Pinned, directory: &Metadata) -> io::Result<Self> {
+        // With an ACL, the bits of the group are the most that any named user has.
+        let sole_writer = (directory.mode() & 0o022 == 0).then(|| directory.uid());
+        Ok(Self { path, target: entry.link_target()?, owner: entry.metadata.uid(), sole_writer })
     }
 }
 
@@ -79,7 +84,7 @@ pub fn resolve(path: &Path, may_follow: impl Fn(&Link) -> bool) -> Result<Resolv
             continue;
         }
 
-        let link = Link::read(at.path.join(name), &entry)?;
+        let link = Link::read(at.path.join(name), &entry, &at.entry.metadata)?;
         if at.links.len() >= MAX_LINKS {
             return Err(io::Error::from(Errno::LOOP).into());
         }

@@ -146,6 +146,7 @@ impl<'a> Launch<'a> {
         if self.tap_group.is_none() {
             view.add_gap(Gap::Taps);
         }
+        view.attach_to_host();
 
         let followed = self.ids.run_as(|| view.follow_links()).map_err(|source| self.account_error(source))?;
         followed.map_err(|error| self.start_error(error))?;

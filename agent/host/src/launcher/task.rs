@@ -66,7 +66,8 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
 
     // The search for other VMs' files starts threads, so it follows the recorder's fork.
     ids.join_groups().map_err(account_error)?;
-    let view = plan_view(run_dir, installed, &ids);
+    let mut view = plan_view(run_dir, installed, &ids);
+    view.attach_to_host();
     ids.drop_privileges().map_err(account_error)?;
     view.enter().map_err(|error| LauncherError::Start { name: id.to_string(), source: error.into() })?;
     Ok((terminal, outputs))

@@ -60,6 +60,7 @@ pub fn start(
     let mut command = runner.qemu_script().and_then(|script| script.through(&wrapper)).ok_or(Obstacle::Runner)?;
     let mut view = plan_view(run_dir, runner, work_dir, owner);
     view.show(blixard);
+    view.attach_to_host();
     let runtime = Handle::current();
 
     owner.run_as(|| {

@@ -39,7 +39,7 @@ with subtest("a share does not show another VM's directory in it, and no view ha
     wanted = manifest(alpha)
     alpha.succeed("mkdir -p /etc/ssl/private /mnt/hung /mnt/usb; echo x > /etc/ssl/private/key; chmod -R a+rX /etc/ssl",
                   "mount -t tmpfs tmpfs /mnt/usb; touch /mnt/usb/file")
-    declare("db", "ls /mnt/hung/disk.img /mnt/usb/file; " + serve())
+    declare("db", "ls /mnt/hung/disk.img; " + serve())
     declare("web", serve("-fsdev local,id=all,path=/var/lib,readonly=on,security_model=none"))
     declare("free", "words=$(cat /etc/hostname); exec /usr/bin/tail -f /dev/null")
     assert sees("web", "/var/lib/dpkg") and not sees("web", f"{VMS}/db-0")

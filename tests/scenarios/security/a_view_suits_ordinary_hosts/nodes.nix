@@ -1,0 +1,1 @@
+{ cluster }: cluster { hosts.alpha.services.blixard.settings.resources.cpus = 16; }
