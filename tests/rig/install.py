@@ -108,6 +108,9 @@ def install(machine: BaseMachine, claim: str, agent: Path, runners: dict[str, st
             (units / f"{name}.d").mkdir(exist_ok=True)  # for the drop-ins of scenarios
         if "\nRootDirectory=" in text:
             put(units / f"{name}.d/debian.conf", DEBIAN_PROGRAMS)
+        elif "\nProtectSystem=strict\n" in text:
+            # From systemd 263, that setting covers /run too.
+            put(units / f"{name}.d/read-only-run.conf", "[Service]\nReadOnlyPaths=/run\n")
         for target in re.findall(r"^WantedBy=(multi-user|sleep|sockets)\.target$", text, re.MULTILINE):
             wanted = units / f"{target}.target.wants" / name
             wanted.parent.mkdir(exist_ok=True)
