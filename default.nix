@@ -1,18 +1,30 @@
-# Entry point for configurations without flakes; see docs/tutorials/existing-flake.md. microvm.nix is pinned to the version in
-# flake.lock.
+# Entry point for configurations without flakes; see docs/tutorials/existing-flake.md. As in the flake, microvm.nix and the
+# package's nixpkgs are those of flake.lock.
 let
-  locked = (builtins.fromJSON (builtins.readFile ./flake.lock)).nodes.microvm.locked;
-  microvm = fetchTarball {
-    url = "https://github.com/${locked.owner}/${locked.repo}/archive/${locked.rev}.tar.gz";
-    sha256 = locked.narHash;
-  };
-  package = pkgs: pkgs.callPackage ./package.nix { };
+  fetch =
+    input:
+    let
+      inherit ((builtins.fromJSON (builtins.readFile ./flake.lock)).nodes.${input}) locked;
+    in
+    fetchTarball {
+      url = "https://github.com/${locked.owner}/${locked.repo}/archive/${locked.rev}.tar.gz";
+      sha256 = locked.narHash;
+    };
+  microvm = fetch "microvm";
+  overlay = final: _: { blixard = final.callPackage ./package.nix { }; };
+  package =
+    pkgs:
+    (import (fetch "nixpkgs") {
+      inherit (pkgs.stdenv.hostPlatform) system;
+      config = { };
+      overlays = [ overlay ];
+    }).blixard;
 in
 {
   nixosModules.default = import ./modules/with.nix { inherit microvm package; };
   nixosModules.guest = ./modules/guest.nix;
   nixosModules.job = ./modules/job.nix;
-  overlays.default = final: _: { blixard = package final; };
+  overlays.default = overlay;
   lib = {
     mkManifest =
       {

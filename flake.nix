@@ -21,6 +21,7 @@
           "x86_64-linux"
           "aarch64-linux"
         ] (system: f nixpkgs.legacyPackages.${system});
+      packageFor = pkgs: self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
       testsFor =
         pkgs:
         import ./tests/lib {
@@ -31,7 +32,7 @@
     in
     {
       packages = eachSystem (pkgs: {
-        default = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
+        default = packageFor pkgs;
         blixard = pkgs.callPackage ./package.nix { };
         docs = pkgs.runCommand "blixard-docs" { nativeBuildInputs = [ pkgs.mdbook ]; } ''
           mdbook build --dest-dir $out ${./docs}
@@ -45,7 +46,7 @@
         blixard = import ./modules/with.nix {
           flake = self;
           microvm = microvm.outPath;
-          package = pkgs: self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
+          package = packageFor;
         };
         # For the config of a VM.
         guest = ./modules/guest.nix;
@@ -67,7 +68,7 @@
           }
           {
             inherit pkgs modules specialArgs;
-            package = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
+            package = packageFor pkgs;
           };
 
       # { pkgs, hosts } → a check that fails if two NixOS configurations declare different manifests.
@@ -82,7 +83,7 @@
         }:
         pkgs.callPackage ./modules/lib/fit-check.nix {
           inherit hosts capacities;
-          package = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
+          package = packageFor pkgs;
         };
 
       # Files for services.prometheus.ruleFiles and for a Grafana dashboard provider.
@@ -117,12 +118,12 @@
         pkgs.writeShellApplication {
           name = "format";
           runtimeInputs = [
-            pkgs.cargo
+            (packageFor pkgs).toolchain.cargo
             pkgs.findutils
             pkgs.git
             pkgs.gnused
             pkgs.nixfmt
-            pkgs.rustfmt
+            (packageFor pkgs).toolchain.rustfmt
           ];
           text = ''
             if [ $# = 0 ]; then set -- .; fi
@@ -135,13 +136,13 @@
 
       devShells = eachSystem (pkgs: {
         default = pkgs.mkShell {
-          inputsFrom = [ self.packages.${pkgs.stdenv.hostPlatform.system}.blixard ];
+          inputsFrom = [ (packageFor pkgs) ];
           packages = [
-            pkgs.clippy
+            (packageFor pkgs).toolchain.clippy
             pkgs.deadnix
             pkgs.nixfmt
             pkgs.rust-analyzer
-            pkgs.rustfmt
+            (packageFor pkgs).toolchain.rustfmt
           ];
         };
       });

@@ -1,12 +1,26 @@
 {
   installShellFiles,
   lib,
-  rustPlatform,
+  rustPackages,
+  # NixOS 26.11 has this release beside its older default.
+  rustPackages_1_100 ? null,
   stdenv,
 }:
-rustPlatform.buildRustPackage {
+let
+  inherit ((lib.importTOML ./Cargo.toml).workspace.package) rust-version version;
+  isNewEnough = rust: rust != null && lib.versionAtLeast rust.rustc.version rust-version;
+  tooOld = throw ''
+    Blixard requires Rust ${rust-version}, but this nixpkgs (NixOS ${lib.trivial.release}) has only ${rustPackages.rustc.version}.
+    Remove `blixard.inputs.nixpkgs.follows` from your flake, and any use of Blixard's overlay. Your hosts then keep their NixOS, and get the package from Blixard's own nixpkgs.
+  '';
+  toolchain = lib.findFirst isNewEnough tooOld [
+    rustPackages
+    rustPackages_1_100
+  ];
+in
+toolchain.rustPlatform.buildRustPackage {
   pname = "blixard";
-  inherit ((lib.importTOML ./Cargo.toml).workspace.package) version;
+  inherit version;
 
   src = lib.fileset.toSource {
     root = ./.;
@@ -25,6 +39,9 @@ rustPlatform.buildRustPackage {
     installManPage manual/*.1
     installShellCompletion manual/blixard.{bash,fish} --zsh manual/_blixard
   '';
+
+  # The checks and the development shell take clippy and rustfmt from it.
+  passthru = { inherit toolchain; };
 
   meta = {
     description = "Runs the microVMs that a Nix flake declares on a cluster of NixOS hosts, with failover";

@@ -31,4 +31,5 @@ builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
 // {
   networks = pkgs.callPackage ./networks.nix { };
   placement = pkgs.callPackage ./placement.nix { };
+  toolchain = pkgs.callPackage ./toolchain.nix { };
 }

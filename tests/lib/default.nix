@@ -16,7 +16,9 @@ let
     package = packages.blixard;
     inherit (packages) docs;
     inherit (pkgs.callPackages ../packaging/rust.nix { inherit (packages) blixard; }) clippy rust-tests;
-    format = pkgs.callPackage ../lints/format.nix { };
+    format = pkgs.callPackage ../lints/format.nix {
+      inherit (packages.blixard.toolchain) cargo rustfmt;
+    };
   };
 
   onNixos = import ./nixos-tests.nix {

@@ -28,7 +28,7 @@ let
 in
 {
   clippy = check "clippy" {
-    nativeBuildInputs = [ pkgs.clippy ];
+    nativeBuildInputs = [ blixard.toolchain.clippy ];
     # Only the lints that are errors by default fail this check. The toolchain follows nixpkgs, and each Rust release adds
     # warnings; tests/all denies those with the release that tests/needs.sh pins.
     buildPhase = "cargo clippy --workspace --all-targets --frozen --jobs $NIX_BUILD_CORES";
