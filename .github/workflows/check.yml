@@ -4,9 +4,10 @@ on:
   push:
     branches: [main]
   pull_request:
-  # An advisory can appear without a commit.
+  # Advisories appear, and NixOS changes, without a commit.
   schedule:
     - cron: "17 4 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -48,6 +49,34 @@ jobs:
           export NIX_PATH
           python3 tests/packaging/check_install.py
           python3 tests/packaging/check_flake.py
+
+  # The template follows the user's nixpkgs, which is newer than flake.lock.
+  newest-inputs:
+    name: newest ${{ matrix.branch }} NixOS and microvm.nix
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        branch: [unstable, stable]
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: cachix/install-nix-action@v31
+      - name: Fetch the inputs
+        run: |
+          nix_path=$(tests/fetch-inputs ${{ matrix.branch }})
+          echo "NIX_PATH=$nix_path" >> "$GITHUB_ENV"
+      - name: Evaluate the template, the quick start and the tutorials
+        run: python3 tests/packaging/check_install.py
+      - name: Evaluate the tests of the flake
+        run: tests/evaluation/run
+      - name: Evaluate surveyed hosts
+        run: python3 tests/evaluation/check_survey.py
+      - name: Evaluate the template as deploy does
+        run: python3 -B tests/evaluation/check_parts.py
 
   tests:
     name: ${{ matrix.command }}
