@@ -179,6 +179,8 @@ let
         interface:
         interface.bridge or null != null && builtins.match "[^/: [:cntrl:]]{1,15}" interface.bridge == null
       ) microvm.interfaces;
+      daxShares = lib.filter (share: share.proto == "virtiofs" && share.dax) microvm.shares;
+      platformDevices = lib.filter (device: device.bus == "platform") microvm.devices;
       badPci = lib.filter (path: pciAddress path == null) uses.pci;
       badMacs = lib.filter (
         interface: builtins.match "([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}" interface.mac == null
@@ -194,6 +196,20 @@ let
         message = ''
           ${option}: "${head badPci}" in microvm.devices is not a PCI address.
           Use the first column of `lspci -D` on its host, such as 0000:01:00.0.
+        '';
+      }
+      {
+        assertion = platformDevices == [ ];
+        message = ''
+          ${option}: "${(head platformDevices).path}" in microvm.devices is a platform device, but hosts pass through only PCI and USB devices.
+          Remove it.
+        '';
+      }
+      {
+        assertion = daxShares == [ ];
+        message = ''
+          ${option}: the share "${(head daxShares).tag}" uses DAX, but hosts serve shares with virtiofsd, which does not support that.
+          Remove dax = true from the share.
         '';
       }
       {

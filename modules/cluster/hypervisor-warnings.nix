@@ -94,7 +94,7 @@ optional neverStops ''
       Remove that option, or declare the VM with config.
     ''
 ++ lib.optionals fromGuest (
-  optional (vm.hypervisor == "qemu" && microvm.mem == 2048) ''
+  optional (vm.hypervisor == "qemu" && microvm.qemu.machine == "microvm" && microvm.mem == 2048) ''
     QEMU hangs with exactly 2048 MiB.
     In the guest, set microvm.mem = 2050; in place of that size.
   ''
@@ -113,10 +113,19 @@ optional neverStops ''
     microvm.firecracker.extraConfig.drives replaces all drives, and lacks ${lib.concatStringsSep ", " droppedDisks}. Credentials, saved files and the login key are disks too.
     Remove that list. Blixard sets cache_type = "Writeback" itself.
   ''
-  ++ optional (microvm.hugepageMem && vm.hypervisor != "cloud-hypervisor") ''
-    microvm.hugepageMem has no effect with ${vm.hypervisor}.
-    Remove it.
-  ''
+  ++
+    optional
+      (
+        microvm.hugepageMem
+        && !elem vm.hypervisor [
+          "cloud-hypervisor"
+          "crosvm"
+        ]
+      )
+      ''
+        microvm.hugepageMem has no effect with ${vm.hypervisor}.
+        Remove it.
+      ''
   ++
     optional
       (
@@ -138,19 +147,6 @@ optional neverStops ''
     microvm.vsock.cid has no effect with stratovirt, so `blixard ssh` needs a network.
     ${use}
   ''
-  ++
-    optional
-      (
-        elem vm.hypervisor [
-          "alioth"
-          "stratovirt"
-        ]
-        && microvm.shares != [ ]
-      )
-      ''
-        microvm.nix does not support shares with ${vm.hypervisor}, so the guest may fail to boot.
-        Remove microvm.shares. ${use}
-      ''
   ++ optional (vm.hypervisor == "stratovirt" && disks > 4) ''
     the VM has ${toString disks} disks, including those for its store, login key, credentials and saved files, and some versions of stratovirt support only four.
     ${use}

@@ -56,7 +56,7 @@ let
       allocations =
         if usesUserborn then
           guest.services.userborn.passwordFilesLocation
-        else if usesSysusers && guest.system.etc.overlay.mutable or true then
+        else if usesSysusers && guest.system.etc.overlay.mutable then
           "/etc"
         else
           "/var/lib/nixos";
@@ -154,19 +154,16 @@ let
         guest.blixard ? ready
         && enable.highestPrio == (lib.mkDefault null).priority
         && lib.length enable.definitions == 1;
-      # Clients prefer this type.
-      preferred = lib.findFirst (
-        key: key.type or null == "ed25519"
-      ) (head openssh.hostKeys) openssh.hostKeys;
-      key = toString preferred.path;
-      isKept = persists key || isProvided key || isLinked key;
-      savedFiles = lib.concatMapStringsSep " " lib.strings.escapeNixString (vm.savedFiles ++ [ key ]);
+      # Which key a client prefers depends on its release, but all take any other type before RSA.
+      byType = lib.partition (key: key.type or null == "rsa") openssh.hostKeys;
+      preferred = if byType.wrong == [ ] then byType.right else byType.wrong;
+      isKept = key: persists key || isProvided key || isLinked key;
+      lost = filter (key: !isKept key) (map (key: toString key.path) preferred);
+      savedFiles = lib.concatMapStringsSep " " lib.strings.escapeNixString (vm.savedFiles ++ lost);
     in
-    optional
-      (openssh.enable && !isOnlyForCluster && !vm.stateless && openssh.hostKeys != [ ] && !isKept)
-      ''
-        the guest generates a new SSH host key at every start, so clients then refuse to log in.
-        Set the VM's option savedFiles = [ ${savedFiles} ];
-      '';
+    optional (openssh.enable && !isOnlyForCluster && !vm.stateless && lost != [ ]) ''
+      the guest generates a new SSH host key at every start, so clients then refuse to log in.
+      Set the VM's option savedFiles = [ ${savedFiles} ];
+    '';
 in
 serviceData ++ userIds ++ lib.concatMap missingKey decrypters ++ changingHostKey

@@ -215,18 +215,12 @@ let
             load.
           '';
         };
-        # microvm.nix gives cloud-hypervisor hotplugMem twice: as its boot memory, and as the amount that it can add.
         hotplugMiB = mkOption {
           type = types.nullOr types.ints.unsigned;
-          default =
-            if fromGuest && config.hypervisor == "cloud-hypervisor" && guest.microvm.hotplugMem > 0 then
-              guest.microvm.hotplugMem
-            else
-              null;
-          defaultText = literalMD "`config.microvm.hotplugMem` for cloud-hypervisor, which can hotplug that amount in addition";
+          default = null;
           description = ''
             Memory in MiB that can be hotplugged into the running guest, in addition to {option}`memoryMiB`. The host
-            reserves it for the VM.
+            reserves it for the VM. For a VM with {option}`config`, {option}`memoryMiB` already includes that memory.
           '';
         };
         diskMiB = mkOption {

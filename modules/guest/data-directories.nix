@@ -12,23 +12,36 @@ let
   caddySites = lib.concatMap (host: [ host.hostName ] ++ host.serverAliases) (
     lib.attrValues services.caddy.virtualHosts
   );
+  # nginx's only data are the keys for Encrypted Client Hello. NixOS 26.11 has the second option, and later releases the first.
+  hasEchKeys =
+    if services.nginx ? echConfigurations then
+      services.nginx.echConfigurations != [ ]
+    else
+      services.nginx.encryptedClientHello.enable or false;
   redisCaches = lib.filterAttrs (
     _: server: server.save == [ ] && !server.appendOnly
   ) services.redis.servers;
   disposableUnits = [
     "blocky"
+    "btrfs-scrub@"
     "dhcpcd"
     "dnscrypt-proxy"
+    "dnsmasq"
     "fail2ban"
     "lastlog2-import"
     "linger-users"
     "logrotate"
+    "nfs-mountd"
+    "nfs-server"
     "nftables"
+    "nix-daemon"
     "ntpd-rs"
+    "tinydns"
     "unbound"
     "userborn"
   ]
   ++ optional (lib.all isPlainHttp caddySites) "caddy"
+  ++ optional (!hasEchKeys) "nginx"
   ++ map (name: lib.removeSuffix "-" "redis-${name}") (lib.attrNames redisCaches);
   units = lib.filterAttrs (
     name: unit: unit.enable && !lib.hasPrefix "systemd-" name && !elem name disposableUnits
@@ -110,7 +123,8 @@ let
     )
     ++ optional virtualisation.podman.enable (
       directory "podman" (
-        virtualisation.containers.storage.settings.storage.graphroot or "/var/lib/containers/storage"
+        virtualisation.containers.storage.rootful.settings.storage.graphroot
+          or virtualisation.containers.storage.settings.storage.graphroot or "/var/lib/containers/storage"
       )
     )
     ++ optional services.k3s.enable (directory "k3s" "/var/lib/rancher")

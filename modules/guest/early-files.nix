@@ -1,6 +1,6 @@
 # Imported by every guest: provides its credentials and saved files before activation, in which sops-nix and agenix decrypt.
 #
-# Both initrds have loaded the disk driver by then. The services of credentials.nix and saved-files.nix still run later: only
+# The initrd has loaded the disk driver by then. The services of credentials.nix and saved-files.nix still run later: only
 # then do users, /etc and all mounts exist.
 {
   config,
@@ -69,7 +69,7 @@ in
       systemd.services.blixard-saved-files.after = decryptingServices;
     })
     # nixos-init runs no activation script at boot. The service of the credentials is early enough without one.
-    (lib.mkIf (savedFiles != [ ] && config.system.nixos-init.enable or false) {
+    (lib.mkIf (savedFiles != [ ] && config.system.nixos-init.enable) {
       systemd.services.blixard-early-files = {
         description = "Saved files that the guest needs before its mounts";
         wantedBy = [ "sysinit.target" ];

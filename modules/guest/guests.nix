@@ -133,7 +133,7 @@ let
         {
           # The unit already sandboxes the hypervisor, and does not allow it to create namespaces.
           microvm.crosvm.extraArgs = [ "--disable-sandbox" ];
-          # Shutdown is requested with a key press, and this machine type has no keyboard by default.
+          # The host also requests a shutdown with Ctrl-Alt-Del, and this machine type has no keyboard by default.
           microvm.qemu.extraArgs = lib.optionals isAarch64 [
             "-device"
             "virtio-keyboard-pci"
@@ -153,6 +153,7 @@ let
         ./grow-volumes.nix
         ./saved-files.nix
         ./early-files.nix
+        ./host-keys.nix
         ./store-disk.nix
         ./user-ids.nix
         {

@@ -49,6 +49,6 @@ in
   persists = path: isPersistent (fileSystemOf path) || isMountedByUnit path;
   # The options of the ids that the guest allocates at boot, and that may own data.
   allocatedIds = allocated "users" "uid" ++ allocated "groups" "gid";
-  usesUserborn = guest.services.userborn.enable or false;
-  usesSysusers = guest.systemd.sysusers.enable or false;
+  usesUserborn = guest.services.userborn.enable;
+  usesSysusers = guest.systemd.sysusers.enable;
 }

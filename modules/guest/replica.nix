@@ -104,12 +104,12 @@ let
           autoCreate
           fsType
           image
+          imageType
           readOnly
           ;
         # A volume that microvm.nix does not create may have no size.
         sizeMiB = if (builtins.tryEval volume.size).success then lib.max 0 volume.size else null;
         mountPoint = lib.mapNullable toString volume.mountPoint;
-        imageType = volume.imageType or "raw";
         autoResize = vm.evaluated.config.fileSystems.${toString volume.mountPoint}.autoResize or false;
       };
     in

@@ -3,10 +3,8 @@
 # mkfs.erofs keeps hard links, and a host has those only if it has optimised its store.
 { config, lib, ... }:
 let
-  inherit (config.microvm) devices hypervisor qemu;
-  # Any nixpkgs with this QEMU has erofs-utils 1.8.3 or later, which the flag requires.
-  canMigrate =
-    hypervisor == "qemu" && devices == [ ] && lib.versionAtLeast (lib.getVersion qemu.package) "10";
+  inherit (config.microvm) devices hypervisor;
+  canMigrate = hypervisor == "qemu" && devices == [ ];
 in
 {
   # A definition would replace the option's default.

@@ -47,15 +47,17 @@ let
       start = unit.serviceConfig.ExecStart or "";
     in
     "${unit.script} ${start.text or (toString start)}";
+  # NixOS 26.05 is the last release with the scripted initrd. Later, the option has no default, and reading it is an error.
+  isScripted = options ? boot.initrd.systemd.enable.default && !initrd.systemd.enable;
   initrdCommands =
-    if initrd.systemd.enable then
-      map commandsOf (lib.filter (unit: unit.enable) (lib.attrValues initrd.systemd.services))
-    else
+    if isScripted then
       [
         initrd.postDeviceCommands
         initrd.postResumeCommands
         initrd.postMountCommands
-      ];
+      ]
+    else
+      map commandsOf (lib.filter (unit: unit.enable) (lib.attrValues initrd.systemd.services));
   erases =
     mount: commands:
     let

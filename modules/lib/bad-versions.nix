@@ -7,13 +7,6 @@ microvm:
 let
   faults = {
     cloud-hypervisor = [
-      {
-        since = "0";
-        until = "50.1";
-        applies = lib.any (volume: volume ? imageType) microvm.volumes;
-        effect = "rejects the image_type of the disk ${(lib.head microvm.volumes).image}, so the VM fails to start";
-        instead = "50.1 or newer";
-      }
       # It maps a memfd privately, so each written page counts twice towards the unit's limit. microvm.nix has no option for
       # shared memory, which cannot be mergeable.
       {

@@ -44,7 +44,7 @@ let
     microvm.vsock.cid != null
   ) "No other QEMU guest may have the vsock CID ${toString microvm.vsock.cid}."
   ++ optional (
-    microvm.mem == 2048
+    microvm.qemu.machine == "microvm" && microvm.mem == 2048
   ) "QEMU hangs with exactly 2048 MiB. In the guest, set microvm.mem = 2050;"
   ++ map (option: "QEMU refuses ${option}. Remove microvm.${option} from the guest.") (
     filter (option: microvm.${option} or 0 != 0) [

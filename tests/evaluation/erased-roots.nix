@@ -20,6 +20,10 @@ let
   };
   persisted = directory: { fileSystems.${directory} = bind directory; };
   inInitrd = script: { boot.initrd.systemd.services.wipe = { inherit script; }; };
+  inScriptedInitrd = script: {
+    boot.initrd.systemd.enable = false;
+    boot.initrd.postResumeCommands = script;
+  };
   dataAt = directory: { services.blixard.settings.node.data_dir = directory; };
   rollback = inInitrd "zfs rollback -r tank/root@blank";
 
@@ -43,12 +47,11 @@ let
       rollback
     ];
     testRollbackOfAnotherDataset = loses [ ] [ zfs (inInitrd "zfs rollback tank/home@blank") ];
-    testBtrfsWithAScriptedInitrd = losesData [
+    testBtrfs = losesData [
       btrfs
-      {
-        boot.initrd.systemd.enable = false;
-        boot.initrd.postResumeCommands = "btrfs subvolume delete /mnt/root";
-      }
+      ((if lib.trivial.release == "26.05" then inScriptedInitrd else inInitrd)
+        "btrfs subvolume delete /mnt/root"
+      )
     ];
     testAnotherSubvolume = loses [ ] [ btrfs (inInitrd "btrfs subvolume delete /mnt/home") ];
     testRollbackOfVar = losesData [

@@ -33,7 +33,7 @@ let
     builtins.match ".*(blixard[.](cpuModel|defaultDeny|nodes|scheduling|vms|volumes)|  vms[.]).*" text
     != null;
   # What the reader has declared before, by words of the examples that assume it.
-  guest = ''config.system.stateVersion = "26.05";'';
+  guest = ''config.system.stateVersion = "26.11";'';
   image = ''memoryMiB = 64; network = "backend";'';
   database = "vms.db = { ${guest} diskMiB = 64; };";
   assumptions = {

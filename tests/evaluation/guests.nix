@@ -20,7 +20,7 @@ let
       networks.default.addresses = [ "10.0.0.100-10.0.0.199/24" ];
       vms.web = lib.mkMerge [
         vm
-        (lib.optionalAttrs (!vm ? image) { config.system.stateVersion = "26.05"; })
+        (lib.optionalAttrs (!vm ? image) { config.system.stateVersion = "26.11"; })
       ];
     };
   };

@@ -1,5 +1,10 @@
 # The vms.nix of check_parts.py: a VM of each kind, whose runner depends on `edition`. Each guest traces its evaluation.
-{ blixard, pkgs, ... }:
+{
+  blixard,
+  lib,
+  pkgs,
+  ...
+}:
 let
   edition = builtins.readFile ./edition;
   guest = name: module: {
@@ -7,7 +12,8 @@ let
       blixard.nixosModules.guest
       module
     ];
-    system.stateVersion = builtins.trace "evaluating ${name}" "26.05";
+    # web.nix also sets it.
+    system.stateVersion = lib.mkForce (builtins.trace "evaluating ${name}" "26.11");
     environment.etc.edition.text = edition;
   };
   volume = {

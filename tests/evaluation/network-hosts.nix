@@ -8,7 +8,7 @@
 let
   base = {
     networking.hostName = "alpha";
-    system.stateVersion = "26.05";
+    system.stateVersion = "26.11";
     services.blixard = {
       inherit microvm;
       enable = true;

@@ -17,7 +17,7 @@ let
       services.blixard.vms.web = {
         replicas = 2;
         network = "backend";
-        config.system.stateVersion = "26.05";
+        config.system.stateVersion = "26.11";
         config.microvm.interfaces = lib.singleton {
           type = "macvtap";
           id = "lan";
@@ -29,7 +29,7 @@ let
     };
   };
   base = {
-    system.stateVersion = "26.05";
+    system.stateVersion = "26.11";
     boot.loader.systemd-boot.enable = true;
     fileSystems."/" = lib.mkDefault {
       label = "root";

@@ -468,7 +468,7 @@ let
   withModule = module: {
     vms.web.config = {
       imports = [ module ];
-      system.stateVersion = "26.05";
+      system.stateVersion = "26.11";
     };
   };
   ofGuest =

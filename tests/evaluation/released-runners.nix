@@ -1,4 +1,4 @@
-# Checks that fail if a guest gets another runner or manifest than in the release with feature level 10, unless the upgrade
+# Checks that fail if a guest gets another runner or manifest than in the release with feature level 11, unless the upgrade
 # notes announce that: an upgrade would restart it. Each guest has a check of its own, which limits the memory to evaluate one.
 #
 # A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's modules.
@@ -11,7 +11,7 @@
   microvm,
 }:
 let
-  released = ../../agent/tests/released/10/module;
+  released = ../../agent/tests/released/11/module;
   tap = id: mac: {
     type = "tap";
     inherit id mac;
@@ -178,21 +178,8 @@ let
       };
     };
 
-  # The upgrade notes announce two changes for guests with the guest module: its readiness check, and a list of data directories.
-  # Both sides of their comparison get the released check and an empty list.
-  hasGuestModule =
-    name:
-    lib.elem name [
-      "private"
-      "web"
-    ];
-  hostOf = name: if hasGuestModule name then hostWith (released + "/guest") else host;
-  withAnnouncedChanges =
-    name: guest:
-    if hasGuestModule name then
-      guest.extendModules { modules = [ { microvm.binScripts.blixard-data-directories = ""; } ]; }
-    else
-      guest;
+  # That release evaluated only with a nixpkgs whose default SSH host keys were those that this module leaves.
+  withHostKeys = guest: guest.extendModules { modules = [ ../../modules/guest/host-keys.nix ]; };
 
   releasedRunners =
     name:
@@ -203,9 +190,7 @@ let
       vm = cfg.vms.${name};
     in
     if vm.image == null then
-      guests.buildRunners name (
-        vm // { evaluated = withAnnouncedChanges name (guests.evaluate name vm); }
-      )
+      guests.buildRunners name (vm // { evaluated = withHostKeys (guests.evaluate name vm); })
     else
       images.buildRunners name vm;
 
@@ -219,13 +204,12 @@ let
   checkRunners =
     name:
     if
-      map toString (hostOf name).services.blixard.vms.${name}.runners
-      == map toString (releasedRunners name)
+      map toString host.services.blixard.vms.${name}.runners == map toString (releasedRunners name)
     then
       runCommand "released-runners-${name}" { } "touch $out"
     else
       throw ''
-        The unchanged guest ${name} gets other runners than in the release with feature level 10.
+        The unchanged guest ${name} gets other runners than in the release with feature level 11.
         Make the change depend on a new option.
       '';
 in
@@ -236,7 +220,7 @@ lib.mapAttrs' (name: _: lib.nameValuePair "released-runners-${name}" (checkRunne
       throw (lib.concatMapStrings (assertion: assertion.message) failed)
     else if withoutRunners != lib.importJSON (released + "/guests.json") then
       throw ''
-        Unchanged guests get another manifest than in the release with feature level 10:
+        Unchanged guests get another manifest than in the release with feature level 11:
         ${builtins.toJSON withoutRunners}
       ''
     else

@@ -27,5 +27,6 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 (
   lib.mapAttrs check {
     released-template-9 = ../../agent/tests/released/9/template;
     released-template-10 = ../../agent/tests/released/10/template;
+    released-template-11 = ../../agent/tests/released/11/template;
   }
 )

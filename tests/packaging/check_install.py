@@ -23,7 +23,7 @@ OWN_FLAKE = """{
     nixosConfigurations.alpha = nixpkgs.lib.nixosSystem {
       system = "x86_64-linux";
       modules = [
-        { networking.hostName = "alpha"; boot.loader.systemd-boot.enable = true; system.stateVersion = "26.05"; }
+        { networking.hostName = "alpha"; boot.loader.systemd-boot.enable = true; system.stateVersion = "26.11"; }
         { networking.bridges.br0.interfaces = [ "eno1" ]; }
         ./hardware.nix
         blixard.nixosModules.default
@@ -35,7 +35,7 @@ OWN_FLAKE = """{
 """
 TRACED_GUEST = """{ inputs, ... }: {
   imports = [ inputs.blixard.nixosModules.guest ];
-  system.stateVersion = builtins.trace "guest evaluated" "26.05";
+  system.stateVersion = builtins.trace "guest evaluated" "26.11";
 }"""
 
 

@@ -5,7 +5,7 @@ let
   twice = guestOf: {
     vm.config = guestOf "1";
     host.services.blixard.vms.other.config = guestOf "2" // {
-      system.stateVersion = "26.05";
+      system.stateVersion = "26.11";
     };
   };
   withPci = path: {
@@ -85,7 +85,7 @@ in
   "a floating address" = {
     vm.config = static "10.0.0.50/24" null "1";
     host.services.blixard.vms.other = {
-      config.system.stateVersion = "26.05";
+      config.system.stateVersion = "26.11";
       config.microvm.interfaces = [ (interface "2" // { type = "tap"; }) ];
       ready = "tcp://:80";
       service.publish = [

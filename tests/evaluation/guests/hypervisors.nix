@@ -70,16 +70,52 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
       isX86Only = true;
     };
   "huge pages on any host" = warned "without huge pages" "cloud-hypervisor" { hugepageMem = true; };
-  "an old cloud-hypervisor" = warned "50.1 or newer" "cloud-hypervisor" {
-    cloud-hypervisor.package = pkgs.cloud-hypervisor // {
-      version = "49.0";
+  "transparent huge pages under crosvm" = warned null "crosvm" { hugepageMem = true; };
+  "hotplug memory is reserved once" = {
+    vm.config.microvm = {
+      hypervisor = "cloud-hypervisor";
+      vsock.cid = 3;
+      mem = 512;
+      hotplugMem = 1024;
+    };
+    holds = { entry, ... }: entry.memoryMiB == 1536 && !entry ? hotplugMiB;
+  };
+  "2048 MiB on q35" =
+    warned null "qemu" {
+      mem = 2048;
+      qemu.machine = "q35";
+    }
+    // {
+      isX86Only = true;
+    };
+  "a share with DAX" = {
+    refused = "uses DAX";
+    vm.config.microvm = {
+      hypervisor = "crosvm";
+      shares = [ (share "virtiofs" "/nix/store" // { dax = true; }) ];
+    };
+  };
+  "a platform device" = {
+    refused = "is a platform device";
+    vm.config.microvm = {
+      hypervisor = "crosvm";
+      crosvm.deviceTreeOverlays = [ "gpu.dtbo" ];
+      devices = [
+        {
+          bus = "platform";
+          path = "17000000.gpu";
+          crosvm.dtSymbol = "gpu";
+        }
+      ];
     };
   };
   "2048 MiB with the default hypervisor" = {
+    isX86Only = true;
     warned = "set microvm.mem = 2050";
     vm.config.microvm.mem = 2048;
   };
   "a switch to QEMU with 2048 MiB" = {
+    isX86Only = true;
     warned = "set microvm.mem = 2050";
     vm = {
       hypervisor = "qemu";

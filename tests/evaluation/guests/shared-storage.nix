@@ -116,7 +116,7 @@ in
             services.blixard.vms.other = {
               host = "alpha";
               config.microvm.volumes = [ (volume "/mnt/vms//blixard/web-0/a.img" // { autoCreate = false; }) ];
-              config.system.stateVersion = "26.05";
+              config.system.stateVersion = "26.11";
             };
           };
         }

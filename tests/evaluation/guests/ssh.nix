@@ -39,9 +39,33 @@ in
     vm = withGuestModule { services.openssh.enable = lib.mkDefault true; };
     warned = newKey;
   };
-  "a saved host key".vm = {
-    config = ssh;
-    savedFiles = [ hostKey ];
+  "a saved host key has no rival that changes" = {
+    vm.config = ssh;
+    vm.savedFiles = [ hostKey ];
+    holds =
+      { guest, ... }:
+      lib.catAttrs "type" guest.services.openssh.hostKeys == [
+        "rsa"
+        "ed25519"
+      ];
+  };
+  "a key of its own that clients prefer is in memory" = {
+    vm.savedFiles = [ hostKey ];
+    vm.config.services.openssh = {
+      enable = true;
+      hostKeys = [
+        {
+          type = "ed25519";
+          path = hostKey;
+        }
+        {
+          type = "ecdsa";
+          bits = 384;
+          path = "/etc/ssh/ecdsa";
+        }
+      ];
+    };
+    warned = ''savedFiles = [ "${hostKey}" "/etc/ssh/ecdsa" ];'';
   };
   "only the key that clients do not prefer is saved" = {
     vm.config = ssh;
