@@ -32,7 +32,7 @@ runtime_args=
 
 fn paths_of(pre_start: &str, arguments: &str) -> HostPaths {
     let command = r#"exec -a "microvm@web" /nix/store/a-qemu/bin/qemu-system-x86_64"#;
-    runner_with(RUN_PROGRAM, &format!("{GENERATED}{pre_start}\n{command} {arguments} ${{runtime_args:-}}\n"))
+    runner_with(RUN_PROGRAM, &format!("{GENERATED}{pre_start}\n{command} {arguments} ${{runtime_args:-}} \"$@\"\n"))
         .host_paths()
 }
 

@@ -239,7 +239,7 @@ mod tests {
     fn mobility(arguments: &str, shares_store: bool) -> Mobility {
         let text = format!(
             "#!/bin/bash\nset -eou pipefail\n\nexec -a \"microvm@web\" /nix/store/a-qemu/bin/qemu-system-x86_64 -name web \
-             -qmp unix:web.sock,server,nowait {arguments} ${{runtime_args:-}}\n\n"
+             -qmp unix:web.sock,server,nowait {arguments} ${{runtime_args:-}} \"$@\"\n\n"
         );
         parse(text).unwrap().mobility(shares_store)
     }
