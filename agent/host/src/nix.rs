@@ -79,7 +79,8 @@ pub enum NixError {
     Start { source: io::Error },
     #[error(
         "cannot realise {path}: {complaint}\n\
-         hint: run `nix copy --to ssh://THIS-HOST {path}`, or configure a substituter that has the path on this host"
+         hint: run `nix copy --no-check-sigs --to ssh-ng://root@THIS-HOST {path}`, or configure a substituter that has \
+         the path on this host"
     )]
     Realise { path: StorePath, complaint: String },
     #[error("cannot realise {path}: timed out after {seconds} s\nhint: check that the substituter is reachable")]
