@@ -81,6 +81,11 @@ def wait_until_settled():
              and not seen["reboots"] and [vm["state"] for vm in seen["vms"]] == ["running"] * 7)
 
 
+def response_if_open(address):
+    with suppress(ConnectionRefusedError):
+        return request(address, 80)
+
+
 def wait_for_removal():
     wait_for("the removal", lambda: status(alpha)["nodes"], lambda nodes: len(nodes) == 2, timeout=2 * MAX_WAIT)
 
@@ -153,6 +158,8 @@ with subtest("the proxy serves a LAN's address and a provider's"):
     }}
     update(*vms)
     wait_until_settled()
+    # The holder's network service learns of the first ready replica a moment after the leader does.
+    wait_for("the first response", lambda: response_if_open(PUBLIC), bool)
     assert "app-" in request(PUBLIC, 80)
 
 with subtest("the recipe tries a wrong login only once, and accepts an existing route that it may not read"):
