@@ -159,7 +159,10 @@ impl Confinement {
             Ok(())
         });
         if let Err(error) = attached {
-            eprintln!("blixard launcher: cannot prepare the host's file systems for the view: {error}");
+            eprintln!(
+                "blixard launcher: cannot use the host's mount namespace, so umount may succeed for a disk in use: {error}\n\
+                 hint: allow CAP_SYS_PTRACE in this unit"
+            );
         }
     }
 

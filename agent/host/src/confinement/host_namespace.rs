@@ -6,15 +6,16 @@
 
 use std::collections::BTreeSet;
 use std::fs::Permissions;
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
-use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, openat, statx};
+use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use crate::files::pinned::Pinned;
+use crate::files::resolve::resolve_in;
 
 /// The file systems of these directories last until the shutdown, so most VMs need no holder.
 const PERMANENT: [&str; 6] = ["/", "/dev", "/dev/shm", "/etc", "/nix/store", "/run"];
@@ -34,7 +35,7 @@ impl HostNamespace {
 
     /// Creates a directory that everyone can read, unless it exists.
     pub fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let on_host = self.root.path().join(relative(path));
+        let on_host = self.root.path().join(path.trim_prefix("/"));
         match fs::create_dir(&on_host) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             created => created.and_then(|()| fs::set_permissions(on_host, Permissions::from_mode(0o755))),
@@ -43,28 +44,31 @@ impl HostNamespace {
 
     /// Starts a holder for each mount that has one of these paths.
     pub fn hold_mounts(&self, paths: &[PathBuf]) -> io::Result<()> {
-        let permanent = PERMANENT.iter().filter_map(|path| self.find(Path::new(path)).ok());
-        let mut held: BTreeSet<u64> = permanent.map(|(mount, _)| mount).collect();
+        let mut held = BTreeSet::new();
+        for entry in PERMANENT.iter().filter_map(|path| self.find(Path::new(path))) {
+            held.insert(mount_id(&entry)?);
+        }
 
-        // A path may exist only in the unit's private directories, or be closed to the VM user.
-        for (mount, descriptor) in paths.iter().filter_map(|path| self.find(path).ok()) {
-            if held.insert(mount) {
+        for entry in paths.iter().filter_map(|path| self.find(path)) {
+            if held.insert(mount_id(&entry)?) {
                 let mut shell = Command::new("/bin/sh");
-                shell.args(["-c", HOLDER]).stdin(descriptor).stdout(Stdio::null()).stderr(Stdio::null());
-                shell.status()?;
+                shell.args(["-c", HOLDER]).stdout(Stdio::null()).stderr(Stdio::null());
+                shell.stdin(entry.as_fd().try_clone_to_owned()?).status()?;
             }
         }
         Ok(())
     }
 
-    /// Returns the id of a path's mount, and a descriptor that keeps it busy.
-    fn find(&self, path: &Path) -> io::Result<(u64, OwnedFd)> {
-        let descriptor = openat(&self.root, relative(path), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        let status = statx(&descriptor, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)?;
-        Ok((status.stx_mnt_id, descriptor))
+    /// Returns what the host has at `path`, which may exist only in the unit's private directories.
+    ///
+    /// A daemon of root can serve a share that the caller cannot reach. The result is then its last ancestor within reach.
+    fn find(&self, path: &Path) -> Option<Pinned> {
+        let resolve = |path| resolve_in(self.root.open_entry(".".as_ref()).ok()?, path, |_| true).ok();
+        let found = path.ancestors().find_map(resolve)?;
+        (!found.is_missing).then_some(found.entry)
     }
 }
 
-fn relative(path: &Path) -> PathBuf {
-    Path::new(".").join(path.trim_prefix("/"))
+fn mount_id(entry: &Pinned) -> io::Result<u64> {
+    Ok(statx(entry, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id)
 }

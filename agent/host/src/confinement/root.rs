@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
@@ -149,10 +149,16 @@ fn copy_deleted(source: &Pinned, at: &Path) -> io::Result<()> {
         return Ok(());
     }
     // Writes to a copy would be lost.
-    if !source.metadata.is_file() || super::is_writable(&source.path()) {
+    let is_file = source.metadata.is_file();
+    if is_file && super::is_writable(&source.path()) {
         return Err(io::Error::other("it is a bind mount of a deleted file\nhint: unmount it, and mount it again"));
     }
-    fs::write(at, input::read_file(source.path(), limits::STALE_BIND_MOUNT)?)
+
+    // A view has files that its programs do not use, so one that cannot be copied only stays closed to them.
+    match is_file.then(|| input::read_file(source.path(), limits::STALE_BIND_MOUNT)) {
+        Some(Ok(contents)) => fs::write(at, contents),
+        _ => fs::set_permissions(at, fs::Permissions::from_mode(0o000)),
+    }
 }
 
 /// Hides `at` with a mount. The kernel mounts nothing on a stale bind mount, so the view loses that first.

@@ -63,8 +63,15 @@ impl Link {
 /// # Errors
 /// `may_follow` refuses a link, or a directory cannot be entered.
 pub fn resolve(path: &Path, may_follow: impl Fn(&Link) -> bool) -> Result<Resolved, ResolveError> {
-    let root = Path::new("/");
-    let mut at = Resolved { path: root.into(), entry: Pinned::open(root)?, is_missing: false, links: Vec::new() };
+    resolve_in(Pinned::open(Path::new("/"))?, path, may_follow)
+}
+
+/// Like [`resolve`], with another root directory, in which absolute links start too.
+///
+/// # Errors
+/// As for [`resolve`].
+pub fn resolve_in(root: Pinned, path: &Path, may_follow: impl Fn(&Link) -> bool) -> Result<Resolved, ResolveError> {
+    let mut at = Resolved { path: "/".into(), entry: root, is_missing: false, links: Vec::new() };
     let mut parents = Vec::new();
     let mut remaining = steps_in_reverse(path);
 

@@ -1,4 +1,4 @@
-"""Views break nothing that ordinary hosts do: unmounting, changing the resolver, linking secrets and binding single files."""
+"""Views break nothing that ordinary hosts do: unmount, change the resolver, link secrets, and bind single files."""
 
 VMS = "/var/lib/blixard/vms"
 QEMU = "exec /usr/bin/qemu-system-x86_64 -accel tcg,tb-size=8 -m 16 -S -nodefaults -display none"
@@ -41,6 +41,14 @@ def mount(*points):
         alpha.succeed(f"mount --mkdir -t tmpfs -o mode=755 disk {point}")
 
 
+def add_share(tag, source):
+    """Returns the commands that add a share to a runner. A file stands in for the socket of its daemon."""
+    socket = f"/run/blixard-shares/{tag}.sock"
+    alpha.succeed(f"install -D /dev/null {socket}")
+    directory = f"share/microvm/virtiofs/{tag}"
+    return f"mkdir -p {directory} && echo {source} > {directory}/source && echo {socket} > {directory}/socket"
+
+
 def is_busy(point):
     """Tries to unmount a file system."""
     status, message = alpha.execute(f"umount {point} 2>&1")
@@ -62,13 +70,12 @@ with subtest("a VM that uses only the root file system has no process beside its
     assert alpha.succeed("pgrep --uid blixard-vm").split() == [hypervisor("plain")]
 
 with subtest("the file systems of a VM's directory, of its disks and of its shares are busy until it stops"):
-    used = [f"{VMS}/db-0", "/mnt/disks", "/mnt/photos"]
+    used = [f"{VMS}/db-0", "/mnt/disks", "/mnt/photos", "/mnt/homes"]
     mount(*used, "/mnt/unused")
     alpha.succeed("mkdir /mnt/disks/db && truncate -s 1M /mnt/disks/db/base.img && chmod -R a+rX /mnt/disks",
-                  "install -d /run/blixard-shares && touch /run/blixard-shares/photos.sock")
-    share = ("mkdir -p share/microvm/virtiofs/photos && cd share/microvm/virtiofs/photos && "
-             "echo /mnt/photos > source && echo /run/blixard-shares/photos.sock > socket")
-    declare("db", f"{QEMU} -drive if=none,format=raw,read-only=on,file=/mnt/disks/db/base.img", share)
+                  "ln -s /mnt/photos /srv/photos && install -d -m 700 /mnt/homes/closed/music")
+    shares = f"{add_share('photos', '/srv/photos')} && {add_share('music', '/mnt/homes/closed/music')}"
+    declare("db", f"{QEMU} -drive if=none,format=raw,read-only=on,file=/mnt/disks/db/base.img", shares)
     assert [point for point in [*used, "/mnt/unused"] if is_busy(point)] == used
     alpha.fail(f"ls -l /proc/{hypervisor('db')}/fd | grep -E ' (/|{'|'.join(used)})$'")
 
@@ -125,6 +132,13 @@ with subtest("a stale bind mount is shown as the host has it, and hidden if it i
     assert (read("stale", "/etc/hosts"), read("stale", "/etc/own-key")) == ("192.0.2.9 printer", "own")
     declare("whole", USER_NETWORKING)
     assert (read("whole", "/etc/hosts"), read("whole", "/etc/other-key")) == ("192.0.2.9 printer", "")
+
+with subtest("one that the VM user cannot read stops no VM, although it is beside another VM's secret"):
+    alpha.succeed("echo x | install -D -m 440 -g kvm /dev/stdin /etc/keys/chat")
+    bind_stale("/etc/keys/backup", "root's", mode="600")
+    declare("chat", QEMU, "echo '#: key /etc/keys/chat' > bin/blixard-credentials", needs=["file:/etc/keys/chat"])
+    declare("beside", USER_NETWORKING)
+    assert read("beside", "/etc/keys/backup") == ""
 
 with subtest("a disk that is a stale bind mount fails the start, because writes to a copy would be lost"):
     bind_stale(f"{VMS}/disk.img", "rows", owner="blixard-vm")
