@@ -106,9 +106,11 @@ let
             "-${cfg.settings.node.data_dir}/vms"
           ];
           # The launcher needs these to create taps and chown the working directory, before it drops privileges and
-          # executes the runner. With CAP_SYS_PTRACE, it opens the host's own mounts, to keep them busy.
+          # executes the runner. With CAP_SYS_PTRACE, it opens the host's own mounts, to keep them busy. Those of shares may
+          # be in directories of other users.
           CapabilityBoundingSet = [
             "CAP_CHOWN"
+            "CAP_DAC_READ_SEARCH"
             "CAP_NET_ADMIN"
             "CAP_SETGID"
             "CAP_SETUID"

@@ -152,6 +152,9 @@ impl Confinement {
     pub fn attach_to_host(&mut self) {
         let attached = HostNamespace::open().and_then(|host| {
             let host = self.host.insert(host);
+            // Only root reaches a share in a home directory, and only the VM user one on NFS that squashes root.
+            host.add_used(&self.served);
+
             // A switch of the host may enable systemd-resolved later, and a view cannot get another directory.
             if self.shown.contains(Path::new(RESOLVED_DIRECTORY)) {
                 host.create_directory(Path::new(RESOLVED_DIRECTORY))?;
@@ -240,11 +243,7 @@ impl Confinement {
         match entered {
             Ok((opened, used)) => {
                 // The holders start before the domain, so that no program in the view can reach their descriptors.
-                if let Some(host) = self.host.take()
-                    && let Err(error) = host.hold_mounts(&used)
-                {
-                    eprintln!("blixard launcher: cannot keep the host from unmounting the view's files: {error}");
-                }
+                self.hold_mounts(&used);
 
                 // On shared storage, an instance has a second directory with its name.
                 let own_name = self.directory.as_ref().and_then(|own| own.file_name());
@@ -264,6 +263,15 @@ impl Confinement {
             eprintln!("blixard launcher: {gap}");
         }
         Ok(self.gaps)
+    }
+
+    /// Keeps the host from unmounting the file systems of these paths, if the view is attached to it.
+    fn hold_mounts(&mut self, paths: &[PathBuf]) {
+        let Some(mut host) = self.host.take() else { return };
+        host.add_used(paths);
+        if let Err(error) = host.hold_mounts() {
+            eprintln!("blixard launcher: cannot keep the host from unmounting the view's files: {error}");
+        }
     }
 
     /// Decides what is at each path of the view.

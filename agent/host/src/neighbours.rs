@@ -177,7 +177,7 @@ impl Neighbours {
         canonical(path).or_else(|| Some(canonical(path.parent()?)?.join(path.file_name()?)))
     }
 
-    /// Root cannot override permissions here, so a directory may be open to only one of the two.
+    /// NFS may squash root, so a directory may be open to only one of the two.
     fn as_root_or_user<T>(&self, access: impl Fn() -> io::Result<T>) -> io::Result<T> {
         access().or_else(|_| self.account.with_user(&access).map_err(io::Error::other)?)
     }

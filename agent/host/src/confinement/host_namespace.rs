@@ -25,12 +25,14 @@ const HOLDER: &str = "exec 3<&0; sleep infinity &";
 
 pub struct HostNamespace {
     root: Pinned,
+    /// An entry in each mount that needs a holder.
+    used: Vec<Pinned>,
 }
 
 impl HostNamespace {
     /// Requires `CAP_SYS_PTRACE`. Later calls need no capability.
     pub fn open() -> io::Result<Self> {
-        Ok(Self { root: Pinned::open(Path::new("/proc/1/root/."))? })
+        Ok(Self { root: Pinned::open(Path::new("/proc/1/root/."))?, used: Vec::new() })
     }
 
     /// Creates a directory that everyone can read, unless it exists.
@@ -42,15 +44,21 @@ impl HostNamespace {
         }
     }
 
-    /// Starts a holder for each mount that has one of these paths.
-    pub fn hold_mounts(&self, paths: &[PathBuf]) -> io::Result<()> {
+    /// Notes the mounts of those paths that the calling thread can reach on the host.
+    pub fn add_used(&mut self, paths: &[PathBuf]) {
+        let found: Vec<_> = paths.iter().filter_map(|path| self.find(path)).collect();
+        self.used.extend(found);
+    }
+
+    /// Starts a holder for each mount that is used.
+    pub fn hold_mounts(self) -> io::Result<()> {
         let mut held = BTreeSet::new();
         for entry in PERMANENT.iter().filter_map(|path| self.find(Path::new(path))) {
             held.insert(mount_id(&entry)?);
         }
 
-        for entry in paths.iter().filter_map(|path| self.find(path)) {
-            if held.insert(mount_id(&entry)?) {
+        for entry in &self.used {
+            if held.insert(mount_id(entry)?) {
                 let mut shell = Command::new("/bin/sh");
                 shell.args(["-c", HOLDER]).stdout(Stdio::null()).stderr(Stdio::null());
                 shell.stdin(entry.as_fd().try_clone_to_owned()?).status()?;
@@ -59,12 +67,8 @@ impl HostNamespace {
         Ok(())
     }
 
-    /// Returns what the host has at `path`, which may exist only in the unit's private directories.
-    ///
-    /// A daemon of root can serve a share that the caller cannot reach. The result is then its last ancestor within reach.
     fn find(&self, path: &Path) -> Option<Pinned> {
-        let resolve = |path| resolve_in(self.root.open_entry(".".as_ref()).ok()?, path, |_| true).ok();
-        let found = path.ancestors().find_map(resolve)?;
+        let found = resolve_in(self.root.open_entry(".".as_ref()).ok()?, path, |_| true).ok()?;
         (!found.is_missing).then_some(found.entry)
     }
 }

@@ -132,7 +132,7 @@ impl<'a> Launch<'a> {
         let volumes = VolumeDir::new(data_dir_of(&installed.work_dir));
         let launch = Self { run_dir, installed, instance, runner, volumes, ids, tap_group };
 
-        // The directory is accessible to its group, and root has no additional rights there.
+        // The directory is accessible to its group, and root cannot override that for writes.
         launch.ids.join_groups().map_err(|source| launch.account_error(source))?;
         workdir::repair_ownership(&installed.work_dir, &launch.ids).map_err(|source| launch.work_dir_error(source))?;
         Ok(launch)

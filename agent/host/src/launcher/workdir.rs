@@ -49,7 +49,7 @@ pub fn repair_ownership(work_dir: &Path, ids: &AccountIds) -> io::Result<()> {
     let Some(before) = if_exists(fs::metadata(work_dir))? else { return Ok(()) };
     let is_outdated = before.uid() != 0 && (before.uid(), before.gid()) != (ids.uid, ids.gid);
     if is_outdated {
-        // Without CAP_DAC_OVERRIDE, root must own the directory to enter it.
+        // Root owns the directory meanwhile, so that its previous owner cannot change it.
         chown(work_dir, Some(0), Some(ids.gid))?;
     }
     let transferred = match fs::read_dir(work_dir) {

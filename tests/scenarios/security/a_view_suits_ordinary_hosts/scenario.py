@@ -70,11 +70,11 @@ with subtest("a VM that uses only the root file system has no process beside its
     assert alpha.succeed("pgrep --uid blixard-vm").split() == [hypervisor("plain")]
 
 with subtest("the file systems of a VM's directory, of its disks and of its shares are busy until it stops"):
-    used = [f"{VMS}/db-0", "/mnt/disks", "/mnt/photos", "/mnt/homes"]
+    used = [f"{VMS}/db-0", "/mnt/disks", "/mnt/photos", "/home/bob/music"]
     mount(*used, "/mnt/unused")
     alpha.succeed("mkdir /mnt/disks/db && truncate -s 1M /mnt/disks/db/base.img && chmod -R a+rX /mnt/disks",
-                  "ln -s /mnt/photos /srv/photos && install -d -m 700 /mnt/homes/closed/music")
-    shares = f"{add_share('photos', '/srv/photos')} && {add_share('music', '/mnt/homes/closed/music')}"
+                  "ln -s /mnt/photos /srv/photos && chown nobody /home/bob && chmod 700 /home/bob")
+    shares = f"{add_share('photos', '/srv/photos')} && {add_share('music', '/home/bob/music')}"
     declare("db", f"{QEMU} -drive if=none,format=raw,read-only=on,file=/mnt/disks/db/base.img", shares)
     assert [point for point in [*used, "/mnt/unused"] if is_busy(point)] == used
     alpha.fail(f"ls -l /proc/{hypervisor('db')}/fd | grep -E ' (/|{'|'.join(used)})$'")
