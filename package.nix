@@ -11,7 +11,7 @@ let
   isNewEnough = rust: rust != null && lib.versionAtLeast rust.rustc.version rust-version;
   tooOld = throw ''
     Blixard requires Rust ${rust-version}, but this nixpkgs (NixOS ${lib.trivial.release}) has only ${rustPackages.rustc.version}.
-    Remove `blixard.inputs.nixpkgs.follows` from your flake, and any use of Blixard's overlay. Your hosts then keep their NixOS, and get the package from Blixard's own nixpkgs.
+    Update nixpkgs to a current NixOS 26.11 or nixos-unstable. To keep your NixOS, remove `blixard.inputs.nixpkgs.follows` from your flake, and any use of Blixard's overlay; the package then comes from Blixard's own nixpkgs.
   '';
   toolchain = lib.findFirst isNewEnough tooOld [
     rustPackages

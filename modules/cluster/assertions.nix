@@ -179,7 +179,7 @@ let
         interface:
         interface.bridge or null != null && builtins.match "[^/: [:cntrl:]]{1,15}" interface.bridge == null
       ) microvm.interfaces;
-      daxShares = lib.filter (share: share.proto == "virtiofs" && share.dax) microvm.shares;
+      daxShares = lib.filter (share: share.proto == "virtiofs" && share.dax or false) microvm.shares;
       platformDevices = lib.filter (device: device.bus == "platform") microvm.devices;
       badPci = lib.filter (path: pciAddress path == null) uses.pci;
       badMacs = lib.filter (

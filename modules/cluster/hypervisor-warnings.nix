@@ -67,6 +67,10 @@ optional neverStops ''
   the hypervisor has no control socket to ask the guest to shut down, ${cutOff}.
   Remove microvm.socket = null from the guest.
 ''
+++ optional (vm.hypervisor == "crosvm" && hasPrefix "aarch64" vm.system) ''
+  microvm.nix does not ask a guest of crosvm to shut down on ${vm.system}, ${cutOff}.
+  ${use}
+''
 ++ optional (vm.hypervisor == "firecracker" && hasPrefix "aarch64" vm.system) ''
   Firecracker cannot ask a guest to shut down on ${vm.system}, so every stop waits for the stop timeout and then kills the VM.
   ${use}

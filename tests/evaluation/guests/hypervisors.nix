@@ -70,7 +70,9 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
       isX86Only = true;
     };
   "huge pages on any host" = warned "without huge pages" "cloud-hypervisor" { hugepageMem = true; };
-  "transparent huge pages under crosvm" = warned null "crosvm" { hugepageMem = true; };
+  "transparent huge pages under crosvm" = warned null "crosvm" { hugepageMem = true; } // {
+    isX86Only = true;
+  };
   "hotplug memory is reserved once" = {
     vm.config.microvm = {
       hypervisor = "cloud-hypervisor";
@@ -161,7 +163,11 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
       runners = [ (pkgs.hello // { hypervisor = "firecracker"; }) ];
     };
   };
-  "9p under crosvm" = warned "9p shares do not work" "crosvm" {
-    shares = [ (share "9p" "/nix/store") ];
-  };
+  "9p under crosvm" =
+    warned "9p shares do not work" "crosvm" {
+      shares = [ (share "9p" "/nix/store") ];
+    }
+    // {
+      isX86Only = true;
+    };
 }

@@ -17,6 +17,11 @@ let
         (
           hypervisor:
           lib.nameValuePair "the store by virtiofs under ${hypervisor}" {
+            warned =
+              if hypervisor == "crosvm" && pkgs.stdenv.hostPlatform.isAarch64 then
+                "does not ask a guest of crosvm"
+              else
+                null;
             vm = {
               replicas = 2;
               config.microvm = {
