@@ -123,6 +123,11 @@ let
       resolver = "resolved on port 53";
       holds = host: lib.isString host.system.build.toplevel.drvPath;
     };
+    NoNixDaemon = {
+      module.nix.daemon.enable = false;
+      resolver = "resolved on port 53";
+      complaints = [ "the Nix daemon is disabled" ];
+    };
     TmpfsRoot = {
       module.fileSystems."/" = tmpfs;
       resolver = "resolved on port 53";
