@@ -71,7 +71,10 @@ let
         config.services.blixard.vms = { };
       }
     ]
-    ++ lib.filter lib.pathExists [ (file "web.nix") ];
+    ++ lib.filter lib.pathExists [
+      (file "defaults.nix")
+      (file "web.nix")
+    ];
   };
 in
 lib.throwIf (

@@ -1,4 +1,4 @@
-# Build-time assertions that reject a VM that would fail on some host.
+# Build-time assertions that reject a VM that would fail on some host, or lose data.
 { config, lib, ... }:
 let
   inherit (lib)
@@ -15,9 +15,18 @@ let
   eachVm = import ../lib/each-vm.nix cfg;
   pciAddress = import ../lib/pci-address.nix { inherit lib; };
   shareRefusals = import ./share-refusals.nix { inherit lib; };
+  diskRefusals = import ./disk-refusals.nix { inherit lib; };
+  stateRefusals = import ./state-refusals.nix { inherit lib; };
   commonAddresses = import ../guest/common-addresses.nix { inherit lib; };
 
   isLabel = name: builtins.match "[a-z0-9]([a-z0-9-]{0,55}[a-z0-9])?" name != null;
+
+  asAssertions =
+    name:
+    map (text: {
+      assertion = false;
+      message = "services.blixard.vms.${name}: ${text}";
+    });
 
   # Errors in a single VM that would otherwise appear only at run time.
   ofVm =
@@ -81,6 +90,13 @@ let
         '';
       }
       {
+        assertion = vm.hostPaths == null;
+        message = ''
+          ${option} has prebuilt runners, to which hostPaths cannot be added.
+          Set services.blixard.hostPaths.${name} on the hosts, or add bin/blixard-host-paths to the runners.
+        '';
+      }
+      {
         assertion = vm.savedFiles == [ ];
         message = ''
           ${option} has prebuilt runners, to which savedFiles cannot be added.
@@ -103,6 +119,9 @@ let
       }
     ]
     ++ lib.optionals (given == 1 && vm.config != null) (ofGuest name vm)
+    ++ lib.optionals (given == 1 && (vm.config != null || vm.runners != [ ])) (
+      asAssertions name (diskRefusals vm)
+    )
     ++ [
       {
         assertion = vm.hostName == null || vm.replicas == 1;
@@ -179,17 +198,16 @@ let
         interface:
         interface.bridge or null != null && builtins.match "[^/: [:cntrl:]]{1,15}" interface.bridge == null
       ) microvm.interfaces;
-      daxShares = lib.filter (share: share.proto == "virtiofs" && share.dax or false) microvm.shares;
+      daxShares = lib.filter (share: share.proto == "virtiofs" && share.dax) microvm.shares;
       platformDevices = lib.filter (device: device.bus == "platform") microvm.devices;
       badPci = lib.filter (path: pciAddress path == null) uses.pci;
       badMacs = lib.filter (
         interface: builtins.match "([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}" interface.mac == null
       ) microvm.interfaces;
     in
-    map (text: {
-      assertion = false;
-      message = "${option}: ${text}";
-    }) (shareRefusals name vm ++ map (hostImageRefusal name) hostImages)
+    asAssertions name (
+      shareRefusals name vm ++ map (hostImageRefusal name) hostImages ++ stateRefusals vm
+    )
     ++ [
       {
         assertion = badPci == [ ];

@@ -47,7 +47,7 @@ let
     '') (lib.subtractLists (lib.attrNames declared) vm.network)
     ++ optional (vm.network != [ ] && vm.config == null && vm.image == null) ''
       the option network cannot add an interface to prebuilt runners.
-      Declare the VM with config or image.
+      Declare the VM with config or image, or set its option network = [ ].
     '';
 
   # An agent of 0.3.0 refuses the fields that it does not know.

@@ -1,4 +1,4 @@
-# Warns when a guest's SSH settings remove the readiness check of the guest module.
+# Warns when a guest's SSH settings or interfaces remove the readiness check of the guest module.
 { lib }:
 vm:
 let
@@ -19,13 +19,20 @@ let
     && !isStated options.blixard.ready
     && lib.any isOnBridge config.microvm.interfaces;
 
+  # See guest/private-login.nix.
+  mentionsOpenssh = options.services.openssh.enable.highestPrio <= (lib.mkDefault null).priority;
   inherit (openssh.settings) PermitRootLogin;
   forbidsRoot = lib.elem PermitRootLogin [
     "no"
     "forced-commands-only"
   ];
   advice =
-    if !openssh.enable then
+    if !mentionsOpenssh && !vm.hasPrivateLogin then
+      {
+        cause = "its host could not keep others away from an SSH server";
+        fix = "To let anyone with a key log in on port 22, set services.openssh.enable = true; in the guest.";
+      }
+    else if !openssh.enable then
       {
         cause = "its SSH server is disabled";
         fix = "In the guest, remove services.openssh.enable = false;";
@@ -37,7 +44,7 @@ let
       }
     else
       {
-        cause = "its SSH server or its firewall may keep its host from logging in as root on port 22";
+        cause = "its SSH server or its firewall may keep its host from logging in as root";
         fix = ''Allow that login with a key. If the guest already does, set the VM's option ready = "exec:blixard-ready";'';
       };
 in

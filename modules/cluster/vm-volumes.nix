@@ -14,6 +14,7 @@ let
   followsCluster =
     cfg.volumes.replicas > 1
     && config.diskMiB > 0
+    && config.host == null
     && config.sharedStorage.mountPoint == null
     && !config.placement.everywhere;
   obstacles = ofMove "Replication" ++ ofMirror "Replication";
@@ -67,6 +68,21 @@ in
       readOnly = true;
       default = lib.optionals (followsCluster && !isStated options.volumes.replicas) obstacles;
       description = "Why the VM does not have the cluster's number of copies, unless it has chosen its own.";
+    };
+    losesFailover = mkOption {
+      type = types.bool;
+      internal = true;
+      readOnly = true;
+      default =
+        config.stateless == null
+        && config.hasRootVolume
+        && lib.length config.ownVolumes == 1
+        && config.host == null
+        && config.sharedStorage.mountPoint == null
+        && config.volumes.replicas == 1
+        # state-refusals.nix already asks about that.
+        && !config.stated.diskMiB;
+      description = "Whether only a root volume that the user has not asked for ties the VM to one host.";
     };
     volumePolicy = mkOption {
       type = types.attrs;

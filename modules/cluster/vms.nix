@@ -59,8 +59,10 @@ let
     {
       imports = [
         ./vm-checks.nix
+        (import ./vm-defaults.nix { inherit cfg; })
         ./vm-devices.nix
         ./vm-firewall.nix
+        ./vm-guest.nix
         ./vm-image.nix
         ./vm-migration.nix
         ./vm-placement.nix
@@ -230,7 +232,7 @@ let
               if fromImage then imageSizes else map sizeOf config.ownVolumes
             )
           );
-          defaultText = literalMD "the sizes of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`, or of the disks of {option}`image`";
+          defaultText = literalMD "the sizes of the root volume and of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`, or of the disks of {option}`image`";
           description = ''
             Disk space in MiB that a replica's volumes use on its host. If greater than 0, the VM stays on the host that
             has its volumes, unless {option}`volumes` replicates or moves them. If 0, the VM can start on other hosts
@@ -349,12 +351,12 @@ let
         ready = mkOption {
           type = types.nullOr check;
           default = if fromGuest then guest.blixard.ready or null else null;
-          defaultText = literalMD "null, or the guest module's default check if {option}`config` imports that module";
+          defaultText = literalMD "the default check of the {option}`guestModule` if the host can log in to the guest, otherwise null";
           example = "http://192.168.1.21/health";
           description = ''
             Readiness check, run by the VM's host. `tcp://ADDRESS:PORT` passes if a connection succeeds.
             `http://ADDRESS:PORT/PATH` passes on a status from 200 to 399. `exec:COMMAND` runs in a shell in the guest
-            and passes on exit status 0; it requires {option}`config` to import the flake's `nixosModules.guest`. With
+            and passes on exit status 0; it requires the {option}`guestModule`. With
             {option}`image`, it runs through qemu-guest-agent, and `exec:true` passes as soon as that responds. For
             replica K, K is added to the address. If ADDRESS is omitted, as in `tcp://:22`, the host discovers it. If
             null, a replica counts as running as soon as its hypervisor is running or, with {option}`notifies`, the
@@ -476,6 +478,34 @@ in
         Source of microvm.nix, used to evaluate and build VMs that are declared with {option}`config`. The flake's
         module sets it. Such VMs cannot be declared without it.
       '';
+    };
+
+    vmDefaults = mkOption {
+      type = types.submodule {
+        freeformType = types.lazyAttrsOf types.raw;
+        options.config = mkOption {
+          type = types.deferredModule;
+          default = { };
+          description = ''
+            Module that every NixOS guest imports. Its lists add to those of the guest. Use `lib.mkDefault` for a value that a
+            guest may override.
+          '';
+        };
+        options.specialArgs = mkOption {
+          type = types.lazyAttrsOf types.raw;
+          default = { };
+          description = "Extra arguments for the modules of every NixOS guest.";
+        };
+      };
+      default = { };
+      example = literalExpression ''
+        {
+          network = "backend";
+          rootMiB = 8192;
+          config.system.stateVersion = lib.mkDefault "26.11";
+        }
+      '';
+      description = "Defaults for the options of all {option}`services.blixard.vms`. A VM's own value replaces the default.";
     };
 
     vms = mkOption {

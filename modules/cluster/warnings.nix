@@ -1,5 +1,5 @@
-# Warnings about what a VM declares and the cluster cannot honour. Each names the fix. assertions.nix refuses only what cannot work
-# at all, or endangers data or the host.
+# Warnings about what a VM declares and the cluster cannot honour. Each names the fix. What cannot work at all, can lose data or
+# opens something is never a warning: assertions.nix refuses it.
 { config, lib, ... }:
 let
   inherit (lib)
@@ -16,7 +16,7 @@ let
   inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore isOfSecrets;
   ofHypervisor = import ./hypervisor-warnings.nix { inherit lib; };
   ofReadiness = import ./readiness-warnings.nix { inherit lib; };
-  ofState = import ./state-warnings.nix { inherit lib; };
+  ofSecrets = import ./secret-warnings.nix { inherit lib; };
 
   ofIdentity =
     name: vm:
@@ -216,20 +216,9 @@ let
       ) vm.persistentVolumes;
       isOverlay =
         volume: microvm.writableStoreOverlay != null && volume.mountPoint == microvm.writableStoreOverlay;
-      isOverlooked = volume: builtins.match "([.]/)?[^./][^/]*" volume.image == null;
-      # preStart may recreate an image on any host.
-      withData = filter (volume: !volume.readOnly && !hasInfix volume.image microvm.preStart) local;
       isPortable = vm.host == null && vm.failover == "automatic" && vm.volumes.replicas == 1;
     in
-    map (volume: ''
-      the volume "${volume.image}" is hidden or in a subdirectory, so it is not listed, backed up or checked before a start.
-      Use a plain file name such as "data.img", and move the existing image there while the VM is stopped.
-    '') (filter isOverlooked local)
-    ++ optional (vm.host == null && vm.diskMiB == 0 && withData != [ ]) ''
-      diskMiB is 0, so the VM may start on another host without its volume "${(lib.head withData).image}".
-      Remove diskMiB to keep the VM with its data, or list the image in the VM's option scratchVolumes.
-    ''
-    ++ optional (isPortable && vm.diskMiB > 0 && local != [ ] && lib.all isOverlay local) ''
+    optional (isPortable && vm.diskMiB > 0 && local != [ ] && lib.all isOverlay local) ''
       only the writable store overlay prevents the VM from failing over.
       Set the VM's option scratchVolumes = [ "${(lib.head local).image}" ], or failover = "manual" to keep the overlay's contents.
     '';
@@ -242,7 +231,7 @@ let
     in
     optional (vm.updatePolicy == "live" && !canSwitch) ''
       updatePolicy = "live" restarts the VM, as "rolling" does: the guest has its own store, or does not allow its host to log in.
-      Share the host's store, and import blixard.nixosModules.guest in its config.
+      Share the host's store, and leave the VM's option guestModule on.
     '';
 
   # The default is "automatic" too, and then means "where possible".
@@ -299,7 +288,7 @@ let
         ++ ofHostModule vm
         ++ ofHostFiles vm
         ++ ofVolumes vm
-        ++ ofState vm
+        ++ ofSecrets vm
         ++ ofReadiness vm
       )
       ++ lib.optionals (vm.config != null || vm.runners != [ ]) (ofHypervisor vm ++ ofNotification vm)

@@ -130,6 +130,8 @@ let
     ++ optional services.k3s.enable (directory "k3s" "/var/lib/rancher")
     ++ optional services.mongodb.enable (directory "mongodb" services.mongodb.dbpath)
     ++ optional services.nextcloud.enable (directory "nextcloud-setup" services.nextcloud.datadir)
+    ++ optional services.postfix.enable (directory "postfix" "/var/lib/postfix")
+    ++ optional services.samba.enable (directory "samba-smbd" "/var/lib/samba")
     ++ optional services.tailscale.enable (directory "tailscaled" "/var/lib/tailscale");
 
   # The guest's own directories that containers write to. Sockets and settings are mounted in the same way.

@@ -7,6 +7,10 @@
 let
   inherit (lib) genList mkOption;
   replica = import ./replica.nix { inherit lib; };
+  createVolumes = import ./create-volumes.nix {
+    inherit lib;
+    microvmSource = cfg.microvm;
+  };
   names = import ../lib/replica-names.nix { inherit lib; };
   private = import ../lib/private-networks.nix { inherit lib; };
 
@@ -16,7 +20,7 @@ let
       k:
       let
         guest = vm.evaluated;
-        own = replica name vm k;
+        own = createVolumes (replica name vm k);
         addressed = lib.filter (interface: networkOf vm interface != null) own.interfaces;
       in
       (import (cfg.microvm + "/lib") { inherit lib; }).buildRunner {
@@ -102,7 +106,19 @@ let
         Remove that import, or set services.blixard.microvm to the source of that version.
       ''
     else
-      guest;
+      withRootVolume guest;
+
+  # The volume is last and is mounted by its label, so no other disk changes its drive letter.
+  withRootVolume =
+    guest:
+    guest
+    // {
+      config = guest.config // {
+        microvm = guest.config.microvm // {
+          volumes = guest.config.microvm.volumes ++ guest.config.blixard.rootVolumes;
+        };
+      };
+    };
 
   evaluateModules =
     name: vm: baseModules:
@@ -113,7 +129,8 @@ let
     in
     import (nixpkgs.path + "/nixos/lib/eval-config.nix") {
       inherit lib;
-      inherit (vm) pkgs specialArgs;
+      inherit (vm) pkgs;
+      specialArgs = cfg.vmDefaults.specialArgs // vm.specialArgs;
       inherit (nixpkgs.stdenv.hostPlatform) system;
       prefix = [
         "services"
@@ -147,6 +164,12 @@ let
             apply = map (each: each // { message = "services.blixard.vms.${name}: ${each.message}"; });
           };
         }
+        {
+          imports = lib.optionals vm.guestModule [
+            ./login.nix
+            (import ./private-login.nix { inherit (vm) unbridgedInterfaces; })
+          ];
+        }
         ./addresses.nix
         (import ./cpu-model.nix vm.cpuModel)
         ./credentials.nix
@@ -154,6 +177,12 @@ let
         ./saved-files.nix
         ./early-files.nix
         ./host-keys.nix
+        ./memory-size.nix
+        (import ./published-ports.nix vm)
+        (import ./root-volume.nix {
+          isWanted = vm.wantsRootVolume;
+          sizeMiB = vm.rootMiB;
+        })
         ./store-disk.nix
         ./user-ids.nix
         {
@@ -173,6 +202,7 @@ let
             )
           );
         }
+        cfg.vmDefaults.config
         vm.config
       ];
     };

@@ -1,7 +1,7 @@
-# Imported by every guest: it has NixOS's default SSH host keys other than Ed25519 and RSA only if it saves them.
+# Imported by every guest: it has only those of NixOS's default SSH host keys that it keeps or needs.
 #
 # Current clients prefer the ML-DSA and ECDSA keys. A guest that keeps only its Ed25519 key would generate those at every start,
-# and clients would then refuse to log in.
+# and clients would then refuse to log in. The RSA key is slow to generate, and the cluster's own login does not need it.
 {
   config,
   lib,
@@ -12,13 +12,13 @@ let
   inherit (import ../lib/host-paths.nix { inherit lib; }) isWithin;
   isSaved =
     key: lib.any (saved: isWithin (lib.removeSuffix "/" saved) key.path) config.blixard.savedFiles;
+  # See private-login.nix.
+  hasClients = options.services.openssh.enable.highestPrio <= (lib.mkDefault null).priority;
   isOffered =
     key:
-    lib.elem key.type [
-      "ed25519"
-      "rsa"
-    ]
-    || isSaved key;
+    key.type == "ed25519"
+    || isSaved key
+    || hasClients && (key.type == "rsa" || config.blixard.rootVolumes != [ ]);
 in
 {
   # Any definition in the guest replaces this one, even with `mkDefault`.

@@ -1,9 +1,9 @@
-# What a guest keeps across starts. Its root file system is usually a tmpfs.
+# What a guest keeps across starts. Without a root volume, its root file system is a tmpfs.
 { lib }:
 guest:
 let
   inherit (lib) elem filter;
-  inherit (import ../lib/host-paths.nix { inherit lib; }) isWithin;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore isWithin;
 
   # The innermost file system that contains a path.
   fileSystemOf =
@@ -47,6 +47,15 @@ in
 {
   inherit fileSystemOf isMountedByUnit isPersistent;
   persists = path: isPersistent (fileSystemOf path) || isMountedByUnit path;
+  # Whether a file exists at boot, without a volume.
+  isProvided =
+    path:
+    lib.any (name: path == "/run/credstore/${name}") (lib.attrNames guest.blixard.credentials)
+    || lib.any (saved: isWithin (lib.removeSuffix "/" saved) path) guest.blixard.savedFiles
+    || isInStore path
+    || isWithin "/run/credentials" path
+    || guest.environment.etc ? ${lib.removePrefix "/etc/" path}
+    || isMountedByUnit path;
   # The options of the ids that the guest allocates at boot, and that may own data.
   allocatedIds = allocated "users" "uid" ++ allocated "groups" "gid";
   usesUserborn = guest.services.userborn.enable;

@@ -8,7 +8,6 @@ let
   inherit (import ./shared-storage.nix { inherit lib; }) relocate withSharedStorage;
   virtiofsd = import ../lib/virtiofsd.nix { inherit lib; };
   badVersions = import ../lib/bad-versions.nix { inherit lib; };
-  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
   pciAddress = import ../lib/pci-address.nix { inherit lib; };
 
   persistent = vm: microvm: map (relocate microvm.hostName vm) vm.persistentVolumes;
@@ -86,6 +85,15 @@ let
       };
     };
 
+  # The host adds these paths to the hypervisor's view. An empty list states that the script names all paths.
+  withHostPaths =
+    vm: microvm:
+    optionalAttrs (vm.hostPaths != null) {
+      binScripts = microvm.binScripts // {
+        blixard-host-paths = lib.concatLines (map (path: "#: path ${path}") vm.hostPaths);
+      };
+    };
+
   # A guest gets the address of its service at boot, so enabling that must change the runner.
   withService =
     vm: microvm:
@@ -121,16 +129,12 @@ let
       };
     };
 
-  # By this list, the host notices an update that leaves data behind. A guest without the guest module gets one only if it has data
-  # to lose, because the list changes the runner that it had in 0.4.0.
+  # By this list, the host notices an update that leaves data behind.
   withDataDirectories =
     vm: microvm:
     let
       guest = vm.evaluated.config;
-      inherit (import ./persistence.nix { inherit lib; } guest) fileSystemOf persists;
-      keepsData =
-        vm.persistentVolumes != [ ]
-        || lib.any (share: !share.readOnly && !isInStore share.source) microvm.shares;
+      inherit (import ./persistence.nix { inherit lib; } guest) fileSystemOf isMountedByUnit persists;
       # When DynamicUser changes, systemd itself moves the directory within its file system, and leaves a link.
       withoutPrivate =
         path:
@@ -145,9 +149,14 @@ let
         inherit (directory) configured unit;
         path = withoutPrivate directory.path;
         persistent = persists directory.path;
+        onVolume =
+          !isMountedByUnit directory.path
+          && lib.any (
+            volume: volume.mountPoint == (fileSystemOf directory.path).mountPoint
+          ) vm.persistentVolumes;
       };
     in
-    optionalAttrs (guest.blixard ? ready || keepsData && vm.dataDirectories != [ ]) {
+    {
       binScripts = microvm.binScripts // {
         blixard-data-directories = lib.concatLines (
           map (directory: "#: directory ${builtins.toJSON (entry directory)}") vm.dataDirectories
@@ -231,5 +240,6 @@ lib.foldl' (microvm: step: microvm // step vm microvm) vm.evaluated.config.micro
   withWorkarounds
   withFullPciAddresses
   withSnapshotBeforeUpdate
+  withHostPaths
   withService
 ]

@@ -6,10 +6,6 @@ let
   inherit (vm.evaluated.config) microvm;
   minimumQemu = "10.0";
   qemu = lib.getVersion microvm.qemu.package;
-  # The relay copies only the files directly in the VM's directory.
-  uncopied = filter (
-    volume: builtins.match "([.]/)?[^./][^/]*" volume.image == null
-  ) vm.persistentVolumes;
   notRaw = filter (volume: volume.imageType or "raw" != "raw") vm.persistentVolumes;
 
   ownSettings =
@@ -43,9 +39,6 @@ let
   ++ optional (
     microvm.vsock.cid != null
   ) "No other QEMU guest may have the vsock CID ${toString microvm.vsock.cid}."
-  ++ optional (
-    microvm.qemu.machine == "microvm" && microvm.mem == 2048
-  ) "QEMU hangs with exactly 2048 MiB. In the guest, set microvm.mem = 2050;"
   ++ map (option: "QEMU refuses ${option}. Remove microvm.${option} from the guest.") (
     filter (option: microvm.${option} or 0 != 0) [
       "hotplugMem"
@@ -69,13 +62,9 @@ in
       ${setting} needs a second host, but the VM is pinned to ${vm.host}.
       Remove the VM's option host, and use requires to limit the VM to certain hosts. To keep it pinned, use backups instead.
     ''
-    ++ optional (vm.diskMiB == 0 && uncopied == [ ]) ''
+    ++ optional (vm.diskMiB == 0) ''
       ${setting} is set, but the VM has no volumes: its diskMiB is 0.
-      Declare a volume in microvm.volumes, or set diskMiB for prebuilt runners. A VM without volumes moves and fails over without ${setting}.
-    ''
-    ++ optional (uncopied != [ ]) ''
-      ${setting} cannot copy the volume "${(head uncopied).image}", which is hidden, in a subdirectory or outside the VM's directory.
-      Use a plain file name such as "data.img", and move the existing image there while the VM is stopped.
+      Set the VM's option stateless = false, declare a volume in microvm.volumes, or set diskMiB for prebuilt runners. A VM without volumes moves and fails over without ${setting}.
     '';
 
   ofMirror =
@@ -90,10 +79,6 @@ in
     ++ optional (vm.config != null && vm.hypervisor == "qemu" && lib.versionOlder qemu minimumQemu) ''
       ${setting} requires QEMU ${minimumQemu} or newer, but the VM has QEMU ${qemu}.
       Update nixpkgs, or set microvm.qemu.package in its config to a newer QEMU.
-    ''
-    ++ optional (vm.config != null && microvm.socket == null) ''
-      ${setting} requires QEMU's control socket, through which the mirror is set up.
-      Remove microvm.socket = null from its config.
     ''
     ++ optional (notRaw != [ ]) ''
       ${setting} requires raw images, but the volume "${(head notRaw).image}" has imageType = "${(head notRaw).imageType}".

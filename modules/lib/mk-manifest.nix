@@ -23,9 +23,9 @@ let
         lib.optional (import ./is-stated.nix { inherit lib; } options.services.blixard.names)
           "services.blixard.names has no effect in lib.mkManifest. Set it in the configuration of each host.";
     };
-  evaluate =
-    givenParts:
-    (lib.evalModules {
+  evaluateWith =
+    extra:
+    lib.evalModules {
       inherit specialArgs;
       modules =
         modules
@@ -34,15 +34,49 @@ let
           (pkgs.path + "/nixos/modules/misc/assertions.nix")
           ../host/package.nix
           namesWarning
+          extra
           {
             _module.args = { inherit pkgs; };
             services.blixard = {
-              inherit givenParts package;
+              inherit package;
               microvm = lib.mkDefault microvm;
             };
           }
         ];
-    }).config;
+    };
+
+  # The options of a host that the modules set. The module system would only suggest a cluster option with a similar name.
+  misplaced =
+    let
+      inherit (lib.types) lazyAttrsOf unspecified;
+      lenient = evaluateWith { freeformType = lazyAttrsOf (lazyAttrsOf (lazyAttrsOf unspecified)); };
+      host = lib.evalModules {
+        modules = [
+          ../default.nix
+          {
+            _module = {
+              check = false;
+              args = { inherit pkgs; };
+            };
+          }
+        ];
+      };
+    in
+    lib.filter (
+      name: host.options.services.blixard ? ${name} && !lenient.options.services.blixard ? ${name}
+    ) (lib.attrNames lenient.config.services.blixard);
+  evaluate =
+    givenParts:
+    let
+      inherit (evaluateWith { services.blixard = { inherit givenParts; }; }) config;
+    in
+    if (builtins.tryEval config).success || misplaced == [ ] then
+      config
+    else
+      throw ''
+        services.blixard.${lib.head misplaced} is an option of each host, and lib.mkManifest takes only those of the cluster.
+        Set it in the hosts' configuration, which is host.nix in the template.
+      '';
 
   refuse = messages: lib.throwIf (messages != [ ]) (lib.concatStringsSep "\n" messages);
   # Other modules may compute entries that the hosts' agents do not understand.
@@ -86,6 +120,7 @@ let
           services
           sharedInstances
           uses
+          vmsThatLoseFailover
           ;
         # For apps/evaluation.nix.
         divided = {

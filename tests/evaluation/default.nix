@@ -24,6 +24,7 @@ builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   refusals = ./refusals.nix;
   released-guests = ./released-guests.nix;
 }
+// import ./common-services.nix arguments
 // import ./examples.nix arguments
 // import ./guests.nix arguments
 // import ./released-runners.nix arguments

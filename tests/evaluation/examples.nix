@@ -30,7 +30,7 @@ let
     );
   isOfCluster =
     text:
-    builtins.match ".*(blixard[.](cpuModel|defaultDeny|nodes|scheduling|vms|volumes)|  vms[.]).*" text
+    builtins.match ".*(blixard[.](cpuModel|defaultDeny|nodes|scheduling|vmDefaults|vms|volumes)|  vms[.]).*" text
     != null;
   # What the reader has declared before, by words of the examples that assume it.
   guest = ''config.system.stateVersion = "26.11";'';

@@ -26,6 +26,7 @@ let
     "the guest modules imported by both of their paths" = {
       imports = [
         ../../modules/guest/guest.nix
+        ../../modules/guest/login.nix
         ../../modules/guest/job.nix
         ../../modules/job.nix
       ];

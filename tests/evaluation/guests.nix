@@ -88,7 +88,6 @@ let
       { services.blixard.names = true; }
       (declaration {
         volumes.moveOnDrain = true;
-        diskMiB = 64;
         config.microvm.interfaces = [
           (
             tap "tap7"
@@ -134,11 +133,14 @@ let
       !lib.any (hasInfix "preemption would be ignored") carrier.warnings
     ) "a host ignores a cluster option"
     ++ lib.optional (
-      !lib.any (hasInfix "tap7-0") carrier.warnings
+      !lib.any (each: !each.assertion && hasInfix "tap7-0" each.message) carrier.assertions
     ) "a host that uses lib.mkManifest's result misses a renamed tap"
     ++ lib.optional (
       carrier.services.blixard.rendered.sharedInstances != [ ]
     ) "lib.mkManifest drops the instances on shared storage"
+    ++ lib.optional (
+      carrier.services.blixard.rendered.vmsThatLoseFailover != [ "web" ]
+    ) "lib.mkManifest hides a VM that loses its failover"
     ++ lib.optional (
       !lib.elem "br-dmz" carrier.services.blixard.firewall.bridges
     ) "lib.mkManifest hides bridges from the firewall"

@@ -12,8 +12,7 @@ let
       blixard.nixosModules.guest
       module
     ];
-    # web.nix also sets it.
-    system.stateVersion = lib.mkForce (builtins.trace "evaluating ${name}" "26.11");
+    system.stateVersion = builtins.trace "evaluating ${name}" "26.11";
     environment.etc.edition.text = edition;
   };
   volume = {
@@ -28,7 +27,6 @@ in
     # web.nix declares the rest.
     web.config = guest "web" { };
     replicated = {
-      network = "backend";
       credentials.token = "/run/secrets/token";
       firewall.allow = [ { from = [ "web" ]; } ];
       config = guest "replicated" { microvm.volumes = [ volume ]; };
@@ -52,6 +50,7 @@ in
       config = guest "shared" { microvm.volumes = [ volume ]; };
     };
     image = {
+      network = lib.mkDefault [ ];
       memoryMiB = 512;
       image = {
         source = pkgs.writeText "disk.raw" edition;
@@ -60,6 +59,7 @@ in
       };
     };
     prebuilt = {
+      network = [ ];
       runners = [ (pkgs.writeText "runner" edition) ];
       vcpus = 1;
       memoryMiB = 64;

@@ -98,6 +98,11 @@ let
       enable = true;
       settings.cluster.servers = [ "alpha@192.168.1.1:7420" ];
       networks.default.addresses = [ "192.168.1.200-192.168.1.220/24" ];
+      # The upgrade notes of 0.6.0 name these.
+      vmDefaults = {
+        stateless = true;
+        guestModule = false;
+      };
       # The expected manifest is the same on every builder.
       vms = lib.mapAttrs (_: vm: vm // { pkgs = import pkgs.path { system = "x86_64-linux"; }; }) vms;
     };

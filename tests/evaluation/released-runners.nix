@@ -1,5 +1,6 @@
-# Checks that fail if a guest gets another runner or manifest than in the release with feature level 11, unless the upgrade
-# notes announce that: an upgrade would restart it. Each guest has a check of its own, which limits the memory to evaluate one.
+# Checks that an upgrade from the release with feature level 11 changes only what its notes announce. A guest from an image keeps
+# its runner. A NixOS guest gets a new one, but allocates the same user ids, and the notes' steps restore its entry in the manifest.
+# Each guest has a check of its own, which limits the memory to evaluate one.
 #
 # A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's modules.
 # Never edit the guests.
@@ -163,14 +164,16 @@ let
   # The expected manifest is the same on every builder.
   guestPkgs = import pkgs.path { system = "x86_64-linux"; };
   hostWith =
-    modules:
+    vmDefaults: modules:
     import ../lib/alone.nix { inherit lib pkgs; } {
       networking.hostName = "alpha";
       services.blixard = {
-        inherit microvm;
+        inherit microvm vmDefaults;
         enable = true;
         settings.cluster.servers = [ "alpha@192.168.1.1:7420" ];
         networks.default.addresses = [ "192.168.1.200-192.168.1.220/24" ];
+        # The upgrade notes of 0.6.0 ask for this choice.
+        networks.default.antiSpoofing = false;
         networks.backend.private.subnet = "10.80.0.0/24";
         networks.backend.private.hostPorts.tcp = [ 443 ];
         scheduling.preemption = true;
@@ -178,40 +181,65 @@ let
       };
     };
 
-  # That release evaluated only with a nixpkgs whose default SSH host keys were those that this module leaves.
-  withHostKeys = guest: guest.extendModules { modules = [ ../../modules/guest/host-keys.nix ]; };
+  releasedCfg = (hostWith { } (released + "/guest")).services.blixard;
+  fromRelease =
+    file:
+    import (released + file) {
+      inherit lib pkgs;
+      cfg = releasedCfg;
+    };
 
-  releasedRunners =
-    name:
-    let
-      cfg = (hostWith (released + "/guest")).services.blixard;
-      guests = import (released + "/guest/guests.nix") { inherit cfg lib pkgs; };
-      images = import (released + "/image/runner.nix") { inherit cfg lib pkgs; };
-      vm = cfg.vms.${name};
-    in
-    if vm.image == null then
-      guests.buildRunners name (vm // { evaluated = withHostKeys (guests.evaluate name vm); })
-    else
-      images.buildRunners name vm;
-
-  host = hostWith ../../modules;
-  inherit (host.services.blixard.rendered) manifest;
+  host = hostWith { } ../../modules;
+  inherit
+    ((hostWith {
+      stateless = true;
+      guestModule = false;
+    } ../../modules).services.blixard.rendered
+    )
+    manifest
+    ;
+  # A guest that imports the guest module keeps it, and the entry now says so.
   withoutRunners = manifest // {
-    vms = lib.mapAttrs (_: vm: removeAttrs vm [ "runners" ]) manifest.vms;
+    vms = lib.mapAttrs (
+      _: vm:
+      removeAttrs vm [
+        "guestModule"
+        "runners"
+      ]
+    ) manifest.vms;
   };
   failed = lib.filter (assertion: !assertion.assertion) host.assertions;
 
+  # NixOS allocates ids in this order, so any difference changes the owners of files on a volume.
+  allocated =
+    guest:
+    lib.mapAttrs
+      (
+        kind: id:
+        lib.attrNames (lib.filterAttrs (_: account: account.${id} == null) guest.config.users.${kind})
+      )
+      {
+        users = "uid";
+        groups = "gid";
+      };
+
   checkRunners =
     name:
-    if
-      map toString host.services.blixard.vms.${name}.runners == map toString (releasedRunners name)
-    then
-      runCommand "released-runners-${name}" { } "touch $out"
-    else
+    let
+      vm = host.services.blixard.vms.${name};
+      releasedVm = releasedCfg.vms.${name};
+      releasedGuest = (fromRelease "/guest/guests.nix").evaluate name releasedVm;
+      releasedRunners = (fromRelease "/image/runner.nix").buildRunners name releasedVm;
+    in
+    if vm.image == null && allocated vm.evaluated != allocated releasedGuest then
+      throw "The unchanged guest ${name} allocates other user ids than in the release with feature level 11."
+    else if vm.image != null && map toString vm.runners != map toString releasedRunners then
       throw ''
         The unchanged guest ${name} gets other runners than in the release with feature level 11.
         Make the change depend on a new option.
-      '';
+      ''
+    else
+      runCommand "released-runners-${name}" { } "touch $out";
 in
 lib.mapAttrs' (name: _: lib.nameValuePair "released-runners-${name}" (checkRunners name)) (vms null)
 // {

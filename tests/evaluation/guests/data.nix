@@ -1,7 +1,7 @@
-# Cases for ../guests.nix: the data of services that a guest keeps in memory.
+# Cases for ../guests.nix: the data of services in a guest without a root volume.
 { lib, ... }:
 let
-  inherit (import ./parts.nix) volume;
+  inherit (import ./parts.nix) volume withoutRootVolume;
   database.services.postgresql.enable = true;
   mounted = mountPoint: { microvm.volumes = [ (volume "state.img" // { inherit mountPoint; }) ]; };
   app = serviceConfig: { systemd.services.app = { inherit serviceConfig; }; };
@@ -15,6 +15,7 @@ let
     lib.elem {
       inherit unit path persistent;
       configured = true;
+      onVolume = persistent;
     } (listed replica);
   caddy = site: {
     services.caddy = {
@@ -23,10 +24,10 @@ let
     };
   };
 in
-{
+lib.mapAttrs (_: withoutRootVolume) {
   "a database in memory" = {
     vm.config = database;
-    warned = ''{ image = "state.img"; mountPoint = "/var/lib"; size = 10240; }'';
+    refused = "keeps /var/lib/postgresql in memory";
   };
   "a database on a volume" = {
     vm.config =
@@ -52,12 +53,17 @@ in
   };
   "a volume without services" = {
     vm.config = mounted "/srv";
-    holds = { replica, ... }: !(replica.binScripts ? blixard-data-directories);
+    holds = { replica, ... }: replica.binScripts.blixard-data-directories == "";
   };
   "a database beside a volume" = {
     vm.config =
       lib.recursiveUpdate database { services.postgresql.dataDir = "/srv/db"; } // mounted "/var/lib";
-    warned = ''image = "state-2.img"; mountPoint = "/srv/db"'';
+    refused = "keeps /srv/db in memory";
+  };
+  "a disposable database beside a volume" = {
+    vm.stateless = true;
+    vm.config =
+      lib.recursiveUpdate database { services.postgresql.dataDir = "/srv/db"; } // mounted "/var/lib";
     holds = { replica, ... }: lists replica "postgresql.service" "/srv/db" false;
   };
   "a stateless database".vm = {
@@ -73,14 +79,14 @@ in
         "/run/app:/run"
       ];
     };
-    warned = "keeps /var/lib/containers/storage, /srv/app in memory";
+    refused = "keeps /var/lib/containers/storage, /srv/app in memory";
   };
   "a dynamic user" = {
     vm.config = app {
       DynamicUser = true;
       StateDirectory = "app:link app/logs";
     };
-    warned = "keeps /var/lib/private/app in memory";
+    refused = "keeps /var/lib/private/app in memory";
   };
   "saved files, a scratch volume and plain HTTP".vm = {
     savedFiles = [ "/var/lib/app/key" ];
@@ -103,13 +109,19 @@ in
         home = "/var/lib/app";
       };
     };
-    warned = "keeps /var/lib/app in memory";
+    refused = "keeps /var/lib/app in memory";
   };
   "services that only set dataDir or a home" = {
     vm.config.services = lib.genAttrs [ "etcd" "qbittorrent" "radarr" "syncthing" "tautulli" ] (_: {
       enable = true;
     });
-    warned = "keeps /var/lib/etcd, /var/lib/qBittorrent, /var/lib/radarr/.config/Radarr, /var/lib/syncthing, /var/lib/plexpy in";
+    refused = "keeps /var/lib/etcd, /var/lib/qBittorrent, /var/lib/radarr/.config/Radarr, /var/lib/syncthing, /var/lib/plexpy in";
+  };
+  "mail and file servers" = {
+    vm.config.services = lib.genAttrs [ "postfix" "samba" ] (_: {
+      enable = true;
+    });
+    refused = "keeps /var/lib/postfix, /var/lib/samba";
   };
   "services without data".vm.config.services =
     lib.genAttrs [ "avahi" "chrony" "dnsmasq" "memcached" "nginx" ]
@@ -118,6 +130,6 @@ in
       });
   "certificates" = {
     vm.config = caddy "example.org";
-    warned = "keeps /var/lib/caddy in memory";
+    refused = "keeps /var/lib/caddy in memory";
   };
 }

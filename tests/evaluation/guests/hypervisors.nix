@@ -1,7 +1,7 @@
 # Cases for ../guests.nix: what a hypervisor lacks, or is given past Blixard.
 { lib, pkgs, ... }:
 let
-  inherit (import ./parts.nix) share;
+  inherit (import ./parts.nix) share volume;
   # The credential is a disk.
   warned = words: hypervisor: microvm: {
     warned = words;
@@ -10,6 +10,9 @@ let
       inherit hypervisor;
     };
   };
+  refused =
+    words: hypervisor: microvm:
+    warned null hypervisor microvm // { refused = words; };
   memoryOf = version: expected: {
     vm.config.microvm = {
       hypervisor = "cloud-hypervisor";
@@ -49,7 +52,7 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
 // {
   "cloud-hypervisor 52 gets shared memory" = memoryOf "52.0" "shared=on";
   "cloud-hypervisor 53 keeps private memory" = memoryOf "53.0" "mergeable=on,shared=off";
-  "a writable disk in the arguments" = warned "\"file=b.img\" is not a volume" "qemu" {
+  "a writable disk in the arguments" = refused "\"file=b.img\" is not a volume" "qemu" {
     qemu.extraArgs = [
       "-drive"
       "file=a.iso,media=cdrom"
@@ -58,7 +61,7 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
     ];
   };
   "a list of drives without Blixard's" =
-    warned "lacks credentials.disk" "firecracker" {
+    refused "credentials.disk" "firecracker" {
       firecracker.extraConfig.drives = [
         {
           path_on_host = "store";
@@ -69,6 +72,19 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
     // {
       isX86Only = true;
     };
+  "a drive that ignores flushes" = {
+    isX86Only = true;
+    refused = ''flush requests for the drive "a.img"'';
+    vm = {
+      stateless = true;
+      guestModule = false;
+      config.microvm = {
+        hypervisor = "firecracker";
+        volumes = [ (volume "a.img") ];
+        firecracker.extraConfig.drives = [ { path_on_host = "a.img"; } ];
+      };
+    };
+  };
   "huge pages on any host" = warned "without huge pages" "cloud-hypervisor" { hugepageMem = true; };
   "transparent huge pages under crosvm" = warned null "crosvm" { hugepageMem = true; } // {
     isX86Only = true;
@@ -88,10 +104,12 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
       qemu.machine = "q35";
     }
     // {
+      holds = { replica, ... }: replica.mem == 2048;
       isX86Only = true;
     };
   "a share with DAX" = {
     refused = "uses DAX";
+    vm.stateless = true;
     vm.config.microvm = {
       hypervisor = "crosvm";
       shares = [ (share "virtiofs" "/nix/store" // { dax = true; }) ];
@@ -99,6 +117,7 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
   };
   "a platform device" = {
     refused = "is a platform device";
+    vm.stateless = true;
     vm.config.microvm = {
       hypervisor = "crosvm";
       crosvm.deviceTreeOverlays = [ "gpu.dtbo" ];
@@ -113,19 +132,19 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
   };
   "2048 MiB with the default hypervisor" = {
     isX86Only = true;
-    warned = "set microvm.mem = 2050";
+    holds = { entry, replica, ... }: replica.mem == 2050 && entry.memoryMiB == 2050;
     vm.config.microvm.mem = 2048;
   };
   "a switch to QEMU with 2048 MiB" = {
     isX86Only = true;
-    warned = "set microvm.mem = 2050";
+    holds = { entry, replica, ... }: replica.mem == 2050 && entry.memoryMiB == 2050;
     vm = {
       hypervisor = "qemu";
       config.microvm.mem = 2048;
     };
   };
   "a switch to QEMU with a disk in other arguments" = {
-    warned = "loses its disk \"path=b.img\"";
+    refused = "would lose its disk \"path=b.img\"";
     vm = {
       hypervisor = "qemu";
       config.microvm.cloud-hypervisor.extraArgs = [
@@ -148,6 +167,7 @@ lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 {
   };
   "9p under stratovirt" = {
     refused = "does not support 9p";
+    vm.stateless = true;
     vm.config.microvm = {
       hypervisor = "stratovirt";
       shares = [ (share "9p" "/nix/store") ];

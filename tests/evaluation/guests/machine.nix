@@ -87,27 +87,38 @@ let
   hypervisors =
     lib.genAttrs [ "alioth" "kvmtool" "stratovirt" ] (hypervisor: {
       vm.config.microvm = { inherit hypervisor; };
-      warned = "${hypervisor} cannot ask a guest to shut down";
+      refused = "${hypervisor} cannot ask a guest to shut down";
     })
     // {
-      "no control socket" = {
-        vm.config.microvm.socket = null;
-        warned = "no control socket";
+      "no clean shutdown, and no data".vm = {
+        stateless = true;
+        config.microvm.hypervisor = "kvmtool";
+      };
+      "no control socket, and saved files" = {
+        vm = {
+          stateless = true;
+          savedFiles = [ "/var/lib/acme" ];
+          config.microvm.socket = null;
+        };
+        refused = "no control socket";
       };
       "Firecracker flushes volumes" = {
         vm.config.microvm = {
           hypervisor = "firecracker";
           volumes = [ (volume "a.img") ];
         };
-        warned = if isX86 then null else "Firecracker cannot ask";
+        refused = if isX86 then null else "firecracker cannot ask";
         holds =
           { replica, ... }:
           map (drive: drive.cache_type or null) replica.firecracker.extraConfig.drives == [
             null
             "Writeback"
+            null
+            "Writeback"
           ];
       };
       "credentialFiles without QEMU" = {
+        vm.stateless = true;
         vm.config.microvm = {
           hypervisor = "crosvm";
           credentialFiles.token = "/run/token";

@@ -17,14 +17,12 @@ let
     host.services.blixard.cpuModel = model;
     vm.config = { inherit microvm; };
   };
-  template = import ../../../hosts/web.nix {
-    blixard.nixosModules.guest = ../../../modules/guest.nix;
-  };
+  template = import ../../lib/template.nix;
 in
 {
   "the template's VM can migrate" = {
-    host.services.blixard = { inherit (template.services.blixard) networks; };
-    vm = template.services.blixard.vms.web // {
+    host.services.blixard = { inherit (template) networks; };
+    vm = template.web // {
       migration.live = "always";
     };
     holds = { replica, ... }: replica.socket != null && replica.devices == [ ];

@@ -42,6 +42,17 @@ let
     systemd.network.networks."30-tap7".matchConfig.Name = "tap7";
   };
 
+  # Several replicas have none by default.
+  withoutRootVolume =
+    case:
+    case
+    // {
+      vm = {
+        replicas = 2;
+      }
+      // case.vm;
+    };
+
   isPortable = entry: entry.diskMiB == 0 && !(entry ? uses || entry ? host);
   hasAddress = { entry, ... }: entry.addresses or [ ] == [ "default" ];
   hasNoAddress = { entry, ... }: !(entry ? addresses);
@@ -61,5 +72,6 @@ in
     store
     tap
     volume
+    withoutRootVolume
     ;
 }

@@ -65,26 +65,29 @@ in
   "the cluster's default replicates a VM with volumes" = byDefault { } // {
     holds = { entry, ... }: entry.volumes == { replicas = 2; };
   };
-  "the cluster's default ignores a VM without volumes" = byDefault { volumes = [ ]; } // {
+  "the cluster's default ignores a VM without volumes" = changed (byDefault { volumes = [ ]; }) {
+    vm.stateless = true;
     holds = { entry, ... }: !(entry ? volumes);
   };
   "the cluster's default switches no hypervisor, and lists what that would change" =
     byDefault {
-      hypervisor = "firecracker";
-      mem = 2048;
+      hypervisor = "cloud-hypervisor";
+      hotplugMem = 512;
     }
     // {
-      isX86Only = true;
-      warned = "set microvm.mem = 2050";
-      holds = { entry, ... }: !(entry ? volumes) && entry.hypervisor == "firecracker";
+      refused = "QEMU refuses hotplugMem";
     };
+  "the cluster's default ignores a pinned VM" = changed (byDefault { }) {
+    vm.host = "alpha";
+    holds = { entry, ... }: !(entry ? volumes);
+  };
   "one line switches a guest to QEMU" =
     changed (byDefault { hypervisor = lib.mkForce "firecracker"; })
       {
         vm.hypervisor = "qemu";
         holds = { entry, replica, ... }: entry.volumes.replicas == 2 && replica.hypervisor == "qemu";
       };
-  "one copy on purpose has no warning" = changed (byDefault { hypervisor = "firecracker"; }) {
+  "one copy on purpose is accepted" = changed (byDefault { hypervisor = "firecracker"; }) {
     isX86Only = true;
     vm.volumes.replicas = 1;
   };
@@ -99,9 +102,10 @@ in
     refused = "requires QEMU 10.0 or newer, but the VM has QEMU 9.2.4";
   };
   "replicas without a control socket" = replicated { socket = null; } // {
-    refused = "requires QEMU's control socket";
+    refused = "has no control socket";
   };
-  "replicas without volumes" = replicated { volumes = [ ]; } // {
+  "replicas without volumes" = changed (replicated { volumes = [ ]; }) {
+    vm.stateless = true;
     refused = "the VM has no volumes";
   };
   "replicas of a pinned VM" = changed (replicated { }) {
@@ -113,11 +117,8 @@ in
     // {
       refused = "requires raw images";
     };
-  "replicas of an image in a subdirectory" = replicated { volumes = [ (volume "disks/a.img") ]; } // {
-    refused = ''volumes.replicas = 2 cannot copy the volume "disks/a.img"'';
-  };
   "a move of a hidden image" = moved { volumes = [ (volume ".a.img") ]; } // {
-    refused = ''volumes.moveOnDrain cannot copy the volume ".a.img"'';
+    refused = ''the volume ".a.img" is hidden'';
   };
   "replicas with one host" = replicated { } // {
     host = { };

@@ -1,7 +1,13 @@
 # Cases for ../guests.nix: the readiness check that needs a login, and the host key.
 { lib, ... }:
 let
-  inherit (import ./parts.nix) networked volume;
+  inherit (import ./parts.nix)
+    macvtap
+    networked
+    tap
+    volume
+    withoutRootVolume
+    ;
   guestModule = ../../../modules/guest.nix;
   withGuestModule =
     module:
@@ -14,10 +20,101 @@ let
   withoutRoot = withGuestModule { services.openssh.settings.PermitRootLogin = "no"; };
   ssh.services.openssh.enable = true;
   hostKey = "/etc/ssh/ssh_host_ed25519_key";
-  newKey = "generates a new SSH host key at every start";
+  newKey = "generate a new SSH host key at every start";
+  portsOf = guest: guest.networking.firewall.allowedTCPPorts ++ guest.services.openssh.ports;
+  isPublic =
+    {
+      entry,
+      guest,
+      replica,
+      ...
+    }:
+    entry.ready == "exec:blixard-ready"
+    &&
+      portsOf guest == [
+        22
+        22
+      ]
+    && !replica.binScripts ? blixard-login-port
+    && !guest.services.openssh.settings.PasswordAuthentication;
+  opensOn =
+    interfaces:
+    {
+      entry,
+      guest,
+      replica,
+      ...
+    }:
+    entry.ready == "exec:blixard-ready"
+    && portsOf guest == [ 7426 ]
+    && guest.networking.firewall.interfaces.${interfaces}.allowedTCPPorts == [ 7426 ]
+    && replica.binScripts.blixard-login-port == "#: 7426"
+    && !guest.services.openssh.settings.PasswordAuthentication
+    && !guest.services.openssh.settings.KbdInteractiveAuthentication;
+  hasNoServer = { entry, guest, ... }: !(entry ? ready) && !guest.services.openssh.enable;
 in
-{
-  "the guest module alone".vm = withGuestModule { };
+lib.mapAttrs (_: withoutRootVolume) {
+  "every guest has a check, on a port that only its host reaches" = {
+    vm = networked { };
+    holds = opensOn "e+";
+  };
+  "so has one with nftables, and with the ports of a server that it does not enable" = {
+    vm = networked {
+      networking.nftables.enable = true;
+      services.openssh.ports = [ 2222 ];
+    };
+    holds = opensOn "e*";
+  };
+  "that server takes no id that another account had" = {
+    vm = networked { };
+    holds = { guest, ... }: guest.users.users.sshd.uid > 60000 && guest.users.groups.sshd.gid > 60000;
+  };
+  "the guest module can be turned off" = {
+    vm = networked { } // {
+      guestModule = false;
+    };
+    holds =
+      facts: hasNoServer facts && !lib.elem "login.pub" (lib.catAttrs "image" facts.replica.volumes);
+  };
+  "a guest that the host cannot filter gets no server" = {
+    vm.config.microvm.interfaces = [
+      (tap "vm-lan" // { mac = "02:00:00:00:00:20"; })
+      (macvtap "bridge")
+    ];
+    warned = "could not keep others away";
+    holds = hasNoServer;
+  };
+  "with vsock, its server stays off the network" = {
+    vm.config.microvm = {
+      interfaces = [ (macvtap "bridge") ];
+      vsock.cid = 10;
+    };
+    holds =
+      { guest, ... }:
+      guest.services.openssh.enable
+      && lib.catAttrs "addr" guest.services.openssh.listenAddresses == [ "127.0.0.1" ];
+  };
+  "a guest that enables OpenSSH has port 22" = {
+    vm = networked ssh // {
+      stateless = false;
+    };
+    holds = isPublic;
+  };
+  "a guest can allow passwords" = {
+    vm =
+      networked {
+        imports = [ ssh ];
+        services.openssh.settings.PasswordAuthentication = lib.mkDefault true;
+      }
+      // {
+        stateless = true;
+      };
+    holds = { guest, ... }: guest.services.openssh.settings.PasswordAuthentication;
+  };
+  "so has one that imports the guest module" = {
+    vm = withGuestModule { };
+    holds = isPublic;
+  };
   "no login as root" = {
     vm = withoutRoot;
     warned = ''PermitRootLogin = lib.mkForce "prohibit-password";'';
@@ -33,11 +130,11 @@ in
     vm = withGuestModule ssh // {
       savedFiles = [ "/var/lib/acme" ];
     };
-    warned = ''savedFiles = [ "/var/lib/acme" "${hostKey}" ];'';
+    refused = ''savedFiles = [ "/var/lib/acme" "${hostKey}" ];'';
   };
   "SSH as a default of the user's own module" = {
     vm = withGuestModule { services.openssh.enable = lib.mkDefault true; };
-    warned = newKey;
+    refused = newKey;
   };
   "a saved host key has no rival that changes" = {
     vm.config = ssh;
@@ -65,12 +162,12 @@ in
         }
       ];
     };
-    warned = ''savedFiles = [ "${hostKey}" "/etc/ssh/ecdsa" ];'';
+    refused = ''savedFiles = [ "${hostKey}" "/etc/ssh/ecdsa" ];'';
   };
   "only the key that clients do not prefer is saved" = {
     vm.config = ssh;
     vm.savedFiles = [ "/etc/ssh/ssh_host_rsa_key" ];
-    warned = newKey;
+    refused = newKey;
   };
   "a host key that impermanence binds".vm.config = ssh // {
     systemd.services.persist-key.description = "Bind mount or link /persist${hostKey} to ${hostKey}";

@@ -1,8 +1,8 @@
-# Cases for ../guests.nix: keys for secrets, and user ids.
+# Cases for ../guests.nix: keys for secrets, and user ids, in a guest without a root volume.
 { lib, ... }:
 let
   inherit (lib) hasInfix;
-  inherit (import ./parts.nix) share volume;
+  inherit (import ./parts.nix) share volume withoutRootVolume;
 
   # The parts of sops-nix and agenix that Blixard depends on. Their scripts have no dependency on Blixard's.
   decrypting = settings: {
@@ -129,13 +129,22 @@ let
   userIds = {
     "an allocated id with a volume" = {
       vm = withUser { } (volumes [ "/data" ]);
-      warned = "that the guest has now: users.users.app.uid.";
+      refused = "that the guest has now: users.users.app.uid.";
     };
     "an allocated id with a writable share" = {
-      vm = withUser { } { microvm.shares = [ (share "virtiofs" "/srv/app") ]; } // {
-        host = "alpha";
-      };
-      warned = "files in /mnt can belong to another user";
+      vm =
+        withUser { } {
+          microvm.shares = [ (share "virtiofs" "/srv/app") ];
+          fileSystems."/" = {
+            device = "none";
+            fsType = "tmpfs";
+          };
+        }
+        // {
+          replicas = 1;
+          host = "alpha";
+        };
+      refused = "files in /mnt can belong to another user";
     };
     "allocations on a scratch volume" = {
       vm =
@@ -146,7 +155,7 @@ let
         // {
           scratchVolumes = [ "var.img" ];
         };
-      warned = ''mountPoint = "/var/lib/nixos"'';
+      refused = "because /var/lib/nixos is not on a volume";
     };
     "allocations on a volume of their own" = {
       vm = withUser { } (volumes [
@@ -167,8 +176,17 @@ let
       vm.config.microvm.volumes = [ (mounted "/data" // { size = 16; }) ];
       holds = { guest, ... }: !guest.fileSystems."/data".autoResize;
     };
+    "allocations on the root volume" = {
+      vm = withUser { } (volumes [ "/data" ]) // {
+        stateless = false;
+      };
+      holds = reservesIds;
+    };
+    "owners that do not matter".vm = withUser { } (volumes [ "/data" ]) // {
+      stateless = true;
+    };
     "a fixed id".vm = withUser { uid = 900; } (volumes [ "/data" ]);
     "an allocated id without data".vm = withUser { } { };
   };
 in
-secrets // userIds
+lib.mapAttrs (_: withoutRootVolume) (secrets // userIds)

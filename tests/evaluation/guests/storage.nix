@@ -17,11 +17,6 @@ let
         (
           hypervisor:
           lib.nameValuePair "the store by virtiofs under ${hypervisor}" {
-            warned =
-              if hypervisor == "crosvm" && pkgs.stdenv.hostPlatform.isAarch64 then
-                "does not ask a guest of crosvm"
-              else
-                null;
             vm = {
               replicas = 2;
               config.microvm = {
@@ -114,6 +109,7 @@ let
   volumes = {
     "a scratch volume does not pin, and is emptied" = {
       vm = {
+        stateless = true;
         scratchVolumes = [ "overlay.img" ];
         config.microvm = overlay;
       };
@@ -124,6 +120,7 @@ let
         && hasInfix "rm -rf .scratch" replica.preStart;
     };
     "a store overlay that is not scratch" = {
+      vm.stateless = true;
       vm.config.microvm = overlay;
       warned = ''scratchVolumes = [ "overlay.img" ]'';
     };
@@ -143,21 +140,23 @@ let
     };
     "a volume that microvm.nix does not create" = {
       vm.config.microvm.volumes = [ (volume "a.img" // { autoCreate = false; }) ];
-      holds = { entry, ... }: entry.diskMiB == 64;
+      holds = { entry, ... }: entry.diskMiB == 4096 + 64;
     };
     "the same without a size" = {
       vm.config.microvm.volumes = [
         (removeAttrs (volume "a.img") [ "size" ] // { autoCreate = false; })
       ];
-      holds = { entry, ... }: entry.diskMiB > 0;
+      holds = { entry, ... }: entry.diskMiB > 4096;
     };
     "Blixard's own disks are not volumes" = {
       vm = networked ../../../modules/guest.nix // {
+        stateless = true;
         savedFiles = [ "/etc/key" ];
       };
       holds = { entry, replica, ... }: isPortable entry && lib.length replica.volumes == 3;
     };
     "a read-only image in the store" = {
+      vm.stateless = true;
       vm.config.microvm.volumes = [
         (
           volume "/nix/store/00000000000000000000000000000000-seed.img"
@@ -171,10 +170,11 @@ let
     };
     "a volume with diskMiB = 0" = {
       vm = {
+        stateless = true;
         diskMiB = 0;
         config.microvm.volumes = [ (volume "a.img") ];
       };
-      warned = ''without its volume "a.img"'';
+      refused = ''without its volume "a.img"'';
     };
     "the runner asks for a snapshot before an update, and only restic's jobs reach the network" = {
       vm = {
@@ -213,6 +213,7 @@ let
     };
     "the runner lists persistent volumes, and the guest grows those that it can" = {
       vm = {
+        stateless = true;
         scratchVolumes = [ "scratch" ];
         savedFiles = [ "/etc/key" ];
         config = {
@@ -265,6 +266,7 @@ let
     };
     "a runner without persistent volumes has no list" = {
       vm = {
+        stateless = true;
         scratchVolumes = [ "overlay.img" ];
         config.microvm = overlay;
       };
@@ -272,7 +274,7 @@ let
     };
     "a volume in a subdirectory" = {
       vm.config.microvm.volumes = [ (volume "disks/a.img") ];
-      warned = "not listed, backed up";
+      refused = "would not be backed up";
     };
   };
 

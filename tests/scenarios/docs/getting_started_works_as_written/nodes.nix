@@ -2,7 +2,7 @@
 { cluster }:
 let
   site = import ./site.nix;
-  example = (import ../../../../hosts/web.nix { blixard = { }; }).services.blixard;
+  example = import ../../../lib/template.nix;
   host =
     { lib, ... }:
     {
@@ -17,10 +17,10 @@ cluster {
   hosts = builtins.mapAttrs (_: _: host) site.hosts;
   # The rig's runners are prebuilt, so the scenario attaches them to the network.
   vms.web = {
-    inherit (example.vms.web) replicas;
-    addresses = [ example.vms.web.network ];
-    service = example.vms.web.service // {
-      inherit (example.vms.web) network;
+    inherit (example.web) replicas;
+    addresses = [ example.web.network ];
+    service = example.web.service // {
+      inherit (example.web) network;
     };
     ready = "http://:80/";
   };

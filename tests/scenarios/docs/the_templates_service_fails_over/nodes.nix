@@ -6,7 +6,7 @@ let
     beta.address = "192.168.1.2";
     gamma.address = "192.168.1.3";
   };
-  example = (import ../../../../hosts/web.nix { blixard = { }; }).services.blixard;
+  example = import ../../../lib/template.nix;
   host =
     { lib, ... }:
     {
@@ -25,10 +25,10 @@ cluster {
   settings.lease = "fast";
   vms.web = {
     fromTemplate = true;
-    inherit (example.vms.web) replicas;
-    addresses = [ example.vms.web.network ];
-    service = example.vms.web.service // {
-      inherit (example.vms.web) network;
+    inherit (example.web) replicas;
+    addresses = [ example.web.network ];
+    service = example.web.service // {
+      inherit (example.web) network;
     };
     ready = "http://:80/";
   };

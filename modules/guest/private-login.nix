@@ -1,0 +1,70 @@
+# Enables an SSH server that only the VM's host can reach, in a guest that says nothing about OpenSSH.
+#
+# The server has a port of its own, which the host blocks for everyone else on the guest's taps. Port 22 stays free for the
+# guest's services, and for the connections that a router forwards.
+{ unbridgedInterfaces }:
+{
+  config,
+  lib,
+  options,
+  ...
+}:
+let
+  inherit (config) microvm;
+  inherit (config.networking) firewall;
+  port = 7426;
+  # Lower than lib.mkDefault, so any other definition wins.
+  priority = 1400;
+  # A shared module may set options of a server that it does not enable.
+  force = lib.mkOverride 10;
+
+  isBridged =
+    interface:
+    lib.elem interface.type [
+      "bridge"
+      "tap"
+    ]
+    && !lib.elem interface.id unbridgedInterfaces;
+  # The host cannot filter a macvtap, a routed tap or a network card that is passed through.
+  isFiltered =
+    lib.any isBridged microvm.interfaces
+    && lib.all (interface: isBridged interface || interface.type == "user") microvm.interfaces
+    && !lib.any (device: device.bus == "pci") microvm.devices;
+  # Opening the port only on Ethernet interfaces keeps out the peers of a VPN that ends in the guest.
+  ethernet =
+    {
+      iptables = "e+";
+      nftables = "e*";
+    }
+    .${firewall.backend} or null;
+  listens = isFiltered && (ethernet != null || !firewall.enable);
+
+  isPrivate =
+    config.services.openssh.enable && options.services.openssh.enable.highestPrio == priority;
+  # An allocated id would shift those of the accounts that follow, and so change the owners of files on existing volumes.
+  # Neither NixOS nor systemd allocates this one.
+  sshdId = 61000;
+in
+{
+  _file = ./private-login.nix;
+
+  config = lib.mkMerge [
+    { services.openssh.enable = lib.mkOverride priority (isFiltered || microvm.vsock.cid != null); }
+    (lib.mkIf isPrivate {
+      services.openssh = {
+        ports = force [ port ];
+        openFirewall = force false;
+        # systemd listens on vsock by itself.
+        listenAddresses = force (lib.optional (!listens) { addr = "127.0.0.1"; });
+      };
+      users.users.sshd.uid = lib.mkDefault sshdId;
+      users.groups.sshd.gid = lib.mkDefault sshdId;
+    })
+    (lib.mkIf (isPrivate && listens) {
+      microvm.binScripts.blixard-login-port = "#: ${toString port}";
+      networking.firewall.interfaces = lib.mkIf firewall.enable {
+        ${ethernet}.allowedTCPPorts = [ port ];
+      };
+    })
+  ];
+}
