@@ -1,14 +1,18 @@
 # A scenario's VM declarations → services.blixard.vms, as real microvm.nix guests.
 { lib }:
 let
-  template = import ../../hosts/web.nix { blixard.nixosModules.guest = ../../modules/guest.nix; };
-  templateGuest = name: [ template.services.blixard.vms.${name} ];
+  templateGuest = name: [ (import ./template.nix).${name} ];
   testGuest = name: spec: [
     # A scenario's sizes are those of the rig's guests. These guests declare their own.
     (removeAttrs spec [
       "diskMiB"
       "memoryMiB"
     ])
+    # As on the rig, a guest has a disk and a readiness check only if its scenario declares them.
+    {
+      stateless = lib.mkIf (!spec ? diskMiB) true;
+      ready = lib.mkDefault null;
+    }
     (import ./workloads.nix).${name} or { }
     {
       config = import ./guest.nix {

@@ -4,12 +4,14 @@ let
   inherit (config.networking) primaryIPAddress;
   # For two guests and the host's reserve.
   memoryMiB = 3072;
+  # For a root volume of the default size that grows, a copy that is set aside, and a backup.
+  diskMiB = 16384;
 in
 {
   virtualisation = {
     cores = 2;
     memorySize = memoryMiB;
-    diskSize = 4096;
+    diskSize = diskMiB + 4096;
     # A scenario adds a path to it.
     writableStore = true;
   };
@@ -32,7 +34,10 @@ in
   services.blixard.openFirewall = true;
   # Half of it is for a guest that restarts elsewhere, which can take five minutes.
   services.blixard.drainSeconds = 800;
-  services.blixard.settings.resources.memory_mib = memoryMiB;
+  services.blixard.settings.resources = {
+    memory_mib = memoryMiB;
+    disk_mib = diskMiB;
+  };
   environment.etc."saved-files.sh".source = ../../modules/guest/saved-files.sh;
   environment.systemPackages = [
     pkgs.curl

@@ -1,5 +1,5 @@
 # The data that tests/render writes: the module's units, each scenario's config and manifest, a host's defaults, the
-# template's firewall, the shell scripts and the options page.
+# template's firewall, the root volume, the shell scripts and the options page.
 {
   nixpkgs ? <nixpkgs>,
   microvm ? <microvm>,
@@ -223,6 +223,17 @@ in
     // lib.mapAttrs' (
       name: vm: lib.nameValuePair "image/${name}" vm.files."bin/microvm-run"
     ) imageVms.vms;
+  rootVolume = import ./root-volume.nix {
+    inherit lib microvm;
+    alone =
+      module:
+      alone {
+        imports = [
+          byDefault
+          module
+        ];
+      };
+  };
   onNixos = lib.genAttrs (lib.importJSON ./on-nixos.json) onNixos;
   options = import ./options.nix { inherit lib pkgs; };
   units = common;

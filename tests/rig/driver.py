@@ -42,6 +42,7 @@ PRELUDE = TESTS / "prelude.py"
 def prepare(scenarios: Sequence[str] = ()) -> None:
     """Download and build what a rig is made of. Outside, since there is no network inside."""
     scripts = [script(name) if name in claims() else MEASURED / f"{name}.py" for name in scenarios]
+    scripts += [file for name in scenarios for file in TESTS.glob(f"scenarios/*/{name}/rig.py")]
     if any("cloud_image" in file.read_text() for file in scripts):
         cloud_image()
     if any("postgres_guest" in file.read_text() for file in scripts):

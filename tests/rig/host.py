@@ -70,6 +70,10 @@ class Host:
     def free_disk(self) -> None:
         assert self._set_disk_size(DISK_BYTES), f"{self.name}: its disk can't be as large as it was"
 
+    def enlarge_disk(self, size_bytes: int) -> None:
+        """Makes room for large sparse files. The disk is in memory, so a scenario must not fill it."""
+        assert self._set_disk_size(size_bytes), f"{self.name}: cannot enlarge its disk"
+
     def _used_bytes(self) -> int:
         disk = os.statvfs(self.directory / "disk")
         return (disk.f_blocks - disk.f_bfree) * disk.f_frsize

@@ -6,7 +6,7 @@ As with microvm.nix, its root is a tmpfs, its system a read-only disk, and Postg
 import json
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from cache import digest, obtain, tell
@@ -83,31 +83,33 @@ KillMode=mixed
 KillSignal=SIGINT
 TimeoutSec=600
 """
-RUN = """#!/bin/sh
-set -eu
-clock='no_timer_check tsc_early_khz={tsc_khz} lpj={tsc_khz}'
-[ -e data.img ] || /usr/sbin/mke2fs -q -t ext4 data.img 256M
-exec /usr/bin/qemu-system-x86_64 -M microvm,acpi=on,pcie=off,pit=off,pic=off,rtc=on -bios qboot.rom \\
+MACHINE = """/usr/bin/qemu-system-x86_64 -M microvm,acpi=on,pcie=off,pit=off,pic=off,rtc=on -bios qboot.rom \\
   -accel tcg -cpu qemu64,+arat -m 384 -nodefaults -no-reboot -nographic \\
   -kernel KERNEL/vmlinux -initrd INITRD -chardev stdio,id=stdio,signal=off -serial chardev:stdio -device i8042 \\
-  -append "console=ttyS0 reboot=t panic=-1 quiet mitigations=off cryptomgr.notests $clock" \\
+  -append "console=ttyS0 reboot=t panic=-1 quiet mitigations=off cryptomgr.notests {clock}" \\
   -qmp unix:db.sock,server,nowait -device virtio-rng-device \\
-  -drive id=vda,format=raw,file={system},if=none,read-only=on -device virtio-blk-device,drive=vda \\
+  -netdev tap,id=net,ifname=vm-db,script=no,downscript=no -device virtio-net-device,netdev=net,mac=02:00:00:00:01:e6 \\
+  -drive id=vda,format=raw,file={system},if=none,read-only=on -device virtio-blk-device,drive=vda"""
+RUN = """#!/bin/sh
+set -eu
+[ -e data.img ] || /usr/sbin/mke2fs -q -t ext4 data.img 256M
+exec {machine} \\
   -drive id=vdb,format=raw,file=data.img,if=none -device virtio-blk-device,drive=vdb \\
-  -drive id=vdc,format=raw,file=login.pub,if=none,read-only=on -device virtio-blk-device,drive=vdc \\
-  -netdev tap,id=net,ifname=vm-db,script=no,downscript=no -device virtio-net-device,netdev=net,mac=02:00:00:00:01:e6
+  -drive id=vdc,format=raw,file=login.pub,if=none,read-only=on -device virtio-blk-device,drive=vdc
 """
 SHUTDOWN = """#!/bin/sh
 printf '%s\\n' '{"execute": "qmp_capabilities"}' \\
   '{"execute": "human-monitor-command", "arguments": {"command-line": "sendkey ctrl-alt-delete"}}' |
   /usr/bin/socat - UNIX:db.sock
 """
+# Sorted names, no timestamps and no inode numbers give each host the same store paths.
 PACK = """
     cd /run/release/initrd
     kernel=$(echo /nix/store/*-kernel)
     install -D /usr/bin/busybox bin/busybox
     cp -r $kernel/modules $kernel/ext4-modules .
-    find . | busybox cpio -o -H newc > ../initrd.cpio 2> /dev/null
+    find . -exec touch -h -d @1 {} +
+    find . | sort | busybox cpio -o -H newc --ignore-devno --renumber-inodes > ../initrd.cpio 2> /dev/null
     sed -i "s|KERNEL|$kernel|; s|INITRD|$(nix-store --add ../initrd.cpio)|" ../runner/bin/microvm-run
     nix-store --add ../runner
 """
@@ -139,31 +141,49 @@ def add_system(host: Host) -> str:
 def add_release(host: Host, system: str, *, version: int, directory: str, units: Mapping[str, str] | None = None) -> str:
     """Returns a runner whose PostgreSQL has this version and data directory. `units` are further services, by name."""
     database = DATABASE_UNIT.format(programs=f"/usr/lib/postgresql/{version}/bin", directory=directory)
-    wanted = {"blixard-login": LOGIN_UNIT, "sshd": SSH_UNIT, "postgresql": database, **(units or {})}
-    files = {
-        "init": INIT,
+    initrd = {"init": INIT, **release_files({"sshd": SSH_UNIT, "postgresql": database, **(units or {})})}
+    listed = [{"unit": "postgresql.service", "path": path, "persistent": True} for path in (STATE, directory)]
+    runner = {
+        "bin/microvm-run": RUN.format(machine=machine(system)),
+        "bin/blixard-volumes": f"#: volume {json.dumps({'image': 'data.img', 'mountPoint': STATE})}\n",
+        "bin/blixard-data-directories": "".join(f"#: directory {json.dumps(each)}\n" for each in listed),
+    }
+    return add_runner([host], initrd, runner)
+
+
+def release_files(units: Mapping[str, str]) -> dict[str, str]:
+    """Returns the files of an initrd with these services and the guest module's."""
+    services = {"blixard-login": LOGIN_UNIT, **units}
+    return {
         "release/nix/store/ready.sh": (ROOT / "modules/guest/ready.sh").read_text(),
         "release/usr/local/bin/blixard-ready": _module_script("blixard-ready.sh"),
         "release/usr/local/bin/blixard-login": _module_script("blixard-login.script.sh"),
-        **{f"release/etc/systemd/system/{name}.service": text for name, text in wanted.items()},
-    }
-    listed = [{"unit": "postgresql.service", "path": path, "persistent": True} for path in (STATE, directory)]
-    runner = {
-        "bin/microvm-run": RUN.format(system=system, tsc_khz=_tsc_khz()),
-        "bin/microvm-shutdown": SHUTDOWN,
-        "bin/blixard-volumes": f"#: volume {json.dumps({'image': 'data.img', 'mountPoint': STATE})}\n",
-        "bin/blixard-data-directories": "".join(f"#: directory {json.dumps(each)}\n" for each in listed),
-        "share/microvm/hypervisor": "qemu\n",
-        "share/microvm/tap-interfaces": "vm-db\n",
-        "bin/blixard-static-addresses": f"#: address {ADDRESS}\n",
+        **{f"release/etc/systemd/system/{name}.service": text for name, text in services.items()},
     }
 
-    work = Path(host.path("/run/release"))
-    shutil.rmtree(work, ignore_errors=True)
-    for part, contents in {"initrd": files, "runner": runner}.items():
-        for path, text in contents.items():
-            put(work / part / path, text, 0o644 if path.endswith(".service") else 0o755)
-    return host.succeed(PACK).strip()
+
+def machine(system: str) -> str:
+    """Returns QEMU's command, with the read-only disk as its only one."""
+    khz = _tsc_khz()
+    return MACHINE.format(system=system, clock=f"no_timer_check tsc_early_khz={khz} lpj={khz}")
+
+
+def add_runner(hosts: Sequence[Host], initrd: Mapping[str, str], runner: Mapping[str, str]) -> str:
+    """Adds a runner with these files and this initrd to the stores of the hosts, and returns its path."""
+    common = {
+        "bin/microvm-shutdown": SHUTDOWN,
+        "bin/blixard-static-addresses": f"#: address {ADDRESS}\n",
+        "share/microvm/hypervisor": "qemu\n",
+        "share/microvm/tap-interfaces": "vm-db\n",
+    }
+    for host in hosts:
+        work = Path(host.path("/run/release"))
+        shutil.rmtree(work, ignore_errors=True)
+        for part, contents in {"initrd": initrd, "runner": {**common, **runner}}.items():
+            for path, text in contents.items():
+                put(work / part / path, text, 0o644 if path.endswith(".service") else 0o755)
+    (added,) = {host.succeed(PACK).strip() for host in hosts}
+    return added
 
 
 def _tsc_khz() -> int:

@@ -14,7 +14,9 @@ from rendered_files import Table
 SHARED = "shared.sha256"
 SHARED_INPUTS = [
     "flake.lock",
+    "hosts/defaults.nix",
     "hosts/generations.nix",
+    "hosts/web.nix",
     "modules/**/*.nix",
     "modules/image/*.sh",
     "tests/lib/alone.nix",
@@ -27,8 +29,10 @@ SHARED_INPUTS = [
     "tests/lib/on-nixos.json",
     "tests/lib/options.nix",
     "tests/lib/rendered.nix",
+    "tests/lib/root-volume.nix",
     "tests/lib/scenarios.nix",
     "tests/lib/scripts.nix",
+    "tests/lib/template.nix",
     "tests/lib/workloads.nix",
     "tests/render",
     "tests/rig/programs.py",

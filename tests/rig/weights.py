@@ -19,6 +19,7 @@ WEIGHTS: dict[str, float] = {
     "scenario what_was_answered_is_linearizable": ALONE,  # its clients saturate the CPUs
     # These are busy for minutes, and would approach their time limits with a smaller share.
     "scenario the_page_*": 1,
+    "scenario a_guest_keeps_its_root_volume": 1,
     "scenario getting_started_works_as_written": 1,
     "scenario one_vm_is_deployed_alone": 0.8,
     "scenario the_docs_examples_run": 0.8,
