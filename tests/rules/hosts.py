@@ -137,6 +137,19 @@ class PublicHost(PrivateHost):
         self._commands[self.host].append(f"route add default via {self.outside.ip}")
 
 
+class LoginHost(PrivateHost):
+    """Has the rules of `PrivateHost`, and those for the login ports of `web` and `plain`."""
+
+    def add_links(self) -> None:
+        super().add_links()
+        self.plain = self.add_peer(24, "vm-plain", "br0", "192.168.1.33")
+        self.open = self.add_peer(25, "vm-open", "br0", "192.168.1.34")
+
+    def load(self, replacements: dict[str, str] | None = None) -> None:
+        super().load(replacements)
+        self.nft("-f -", (GOLDEN / "logins.nft").read_text())
+
+
 class FirewallHost(HostTest):
     file = "firewalls.nft"
 

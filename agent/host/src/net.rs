@@ -1,7 +1,7 @@
 //! The network devices of the VMs on this host.
 //!
 //! The launcher creates a VM's [`tap`] and [`macvtap`] devices. The network service, in `blixard-net`, does the rest. It
-//! finds the taps of [`guests`], and [`exchange`]s files with the agent and the launcher.
+//! finds the taps of [`guests`] and the [`user_networks`], and [`exchange`]s files with the agent and the launcher.
 
 pub mod exchange;
 pub mod guests;
@@ -10,3 +10,4 @@ pub mod link;
 pub mod macvtap;
 pub mod start;
 pub mod tap;
+pub mod user_networks;

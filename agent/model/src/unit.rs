@@ -158,6 +158,8 @@ pub struct GuestAccess {
     pub addresses: Vec<SocketAddr>,
     /// The path of the private key that the guest's SSH server accepts, if it is set up for that.
     pub login: PathBuf,
+    /// The TCP port of that server, if the runner names one.
+    pub login_port: Option<u16>,
     /// The file that records which liveness check the guest has passed since it started.
     pub alive: PathBuf,
     /// The file that records the guest's current run of failed liveness checks.
@@ -305,6 +307,8 @@ pub struct Observed {
     pub tasks: BTreeMap<TaskId, ObservedTask>,
     /// The running instances whose guests fail their checks.
     pub unready: BTreeMap<InstanceId, Unready>,
+    /// The running instances whose guests fail a check that is advisory, each with the reason. They are not in `unready`.
+    pub ignored_checks: BTreeMap<InstanceId, String>,
     /// The instances that are in a crash loop.
     pub crash_loops: BTreeMap<InstanceId, CrashLoop>,
     /// The instances whose guests are paused.
@@ -376,6 +380,9 @@ pub struct Unready {
     pub why: String,
     /// The guest has finished starting: it has been ready, or has turned out to be broken.
     pub was_ready: bool,
+    /// The guest fails only the default check: it has booted, and its service answers. `None` before the first
+    /// result, so that a restart of the agent changes nothing.
+    pub serves: Option<bool>,
 }
 
 /// What a host does to one unit.

@@ -29,6 +29,8 @@ pub struct Facts {
     pub routing_rules: Vec<RoutingRule>,
     /// The link-local addresses of the bridges, which health checks may use.
     pub link_local_addresses: Vec<IpAddr>,
+    /// The addresses from which the host may connect to its guests.
+    pub own_addresses: BTreeSet<IpAddr>,
     pub is_forwarding_off: bool,
     /// Whether the host takes part in private networks.
     pub has_tunnel: bool,
@@ -42,8 +44,8 @@ impl Facts {
     /// Omits the facts that are costly, unless `directory` needs them.
     pub(super) fn read(directory: &Directory, options: &Options) -> io::Result<Self> {
         let links = Links::read()?;
-        let firewalls = &directory.firewalls;
-        let has_firewalls = firewalls.is_used || !firewalls.policies.is_empty();
+        let link_local_addresses = link::link_local_addresses_of_bridges();
+        let assigned = if_addrs::get_if_addrs()?.into_iter().filter(|link| !link.is_loopback()).map(|link| link.ip());
         let credentials = options.provider_credentials.iter();
         Ok(Self {
             missing_credentials: credentials
@@ -52,7 +54,8 @@ impl Facts {
                 .collect(),
             listeners: listeners::read(&directory.services, &links)?,
             routing_rules: routing_rules::read(),
-            link_local_addresses: if has_firewalls { link::link_local_addresses_of_bridges() } else { Vec::new() },
+            own_addresses: assigned.chain(link_local_addresses.iter().copied()).collect(),
+            link_local_addresses,
             is_forwarding_off: is_off("ip_forward"),
             has_tunnel: options.tunnel_port.is_some(),
             provider_addresses: options.provider_addresses.iter().copied().collect(),

@@ -4,6 +4,8 @@
 
 pub(super) mod antispoof;
 pub(super) mod firewall;
+mod login_ports;
+pub mod loopback;
 pub mod private;
 pub mod ruleset;
 pub mod services;
@@ -78,6 +80,7 @@ impl Plan {
 pub struct TapPlan {
     pub anti_spoofing: Ruleset,
     pub firewalls: Ruleset,
+    pub login_ports: Ruleset,
     pub dns: DnsPlan,
     /// `br_netfilter` bridges a translated packet, so a replica's connection to its own service must leave by the port
     /// of its arrival.
@@ -93,6 +96,7 @@ impl TapPlan {
         Self {
             anti_spoofing: antispoof::ruleset(directory, facts, ports),
             firewalls: firewall::taps::ruleset(directory, facts, ports),
+            login_ports: login_ports::ruleset(facts, ports),
             dns: DnsPlan::new(directory, facts, ports),
             hairpin_taps: hairpin_ports.map(|port| port.tap.clone()).collect(),
         }

@@ -17,8 +17,9 @@ use std::path::PathBuf;
 
 use blixard_host::fence::is_suspended;
 use blixard_host::migration::held_for;
-use blixard_host::net::exchange::{self, FirewallStatus, NetworkStatus, ServiceFault, TapFaults};
+use blixard_host::net::exchange::{self, FirewallStatus, GuardStatus, NetworkStatus, ServiceFault, TapFaults};
 use blixard_host::net::guests::Guests;
+use blixard_host::net::user_networks::{UserNetwork, UserNetworks};
 use blixard_host::net::{host_addresses, link};
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_model::network::Directory;
@@ -42,7 +43,7 @@ use super::host_firewall;
 use super::plan::antispoof::attempts;
 use super::plan::ruleset::Table;
 use super::plan::services::Silent;
-use super::plan::{Plan, TapPlan, firewall};
+use super::plan::{Plan, TapPlan, firewall, loopback};
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -95,6 +96,7 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
         directory: None,
         options,
         guests: Guests::default(),
+        user_networks: UserNetworks::default(),
         tables: Tables::default(),
         networks: Networks::new(run_dir, options.tunnel_port),
         services: Services::new(run_dir),
@@ -125,6 +127,7 @@ struct Service<'a> {
     directory: Option<Directory>,
     options: &'a Options,
     guests: Guests,
+    user_networks: UserNetworks,
     tables: Tables,
     networks: Networks,
     services: Services,
@@ -177,6 +180,7 @@ impl Service<'_> {
         status.dns_error = self.jobs.dnsmasq.output().and_then(|failure| taps.dns.current_error(failure));
 
         self.add_observations(&plan, readings, &mut status);
+        status.loopback = self.close_loopback().map_err(NetworkServiceError::Facts)?;
         self.filter_taps(&taps, status);
         let tap_faults = self.attachments.apply(&self.guests.installed, &taps.hairpin_taps, &mut self.steps);
         self.announce_guests();
@@ -234,6 +238,20 @@ impl Service<'_> {
         }
     }
 
+    /// Installs the rules of the guests with user networking.
+    fn close_loopback(&mut self) -> io::Result<GuardStatus> {
+        loop {
+            self.user_networks.update(self.run_dir, self.guests.installed.iter().map(|guest| &guest.unit))?;
+            let started = &self.user_networks.started;
+            let result = self.tables.sync(Table::Loopback, &loopback::ruleset(started));
+            // nftables rejects the rule of a unit that has just ended.
+            if result.is_ok() || started.iter().all(UserNetwork::exists) {
+                let result = self.steps.record("close the host's ports to user networking", result);
+                return Ok(GuardStatus::new(started.iter().map(|one| one.cgroup_id).collect(), result));
+            }
+        }
+    }
+
     /// Installs the rules of the taps, and publishes the completed `status`, for which launchers wait.
     fn filter_taps(&mut self, plan: &TapPlan, mut status: NetworkStatus) {
         let filtered = self.tables.sync(Table::AntiSpoofing, &plan.anti_spoofing);
@@ -243,14 +261,21 @@ impl Service<'_> {
             if self.directory.is_some() { self.tables.sync(Table::TapFirewalls, &plan.firewalls) } else { Ok(()) };
         let installed = self.steps.record("install the firewalls", installed);
 
+        let guarded = self.tables.sync(Table::LoginPorts, &plan.login_ports);
+        let guarded = self.steps.record("close the login ports", guarded);
+
+        // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.
         let ports = &self.guests.ports;
+        let has_failed = filtered.is_err() || installed.is_err() || guarded.is_err();
+        if has_failed && ports.iter().any(|port| link::index(&port.tap) != Some(port.index)) {
+            return;
+        }
+
         if let Err(error) = installed.and(filtered.clone()) {
-            // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.
-            if ports.iter().any(|port| link::index(&port.tap) != Some(port.index)) {
-                return;
-            }
             status.firewalls.error = Some(error);
         }
+        let with_login = ports.iter().filter(|port| port.login_port.is_some());
+        status.login_ports = GuardStatus::new(with_login.map(|port| port.index.into()).collect(), guarded);
 
         for result in status.networks.values_mut().filter(|result| result.is_ok()) {
             result.clone_from(&filtered);

@@ -23,6 +23,7 @@ pub fn of(host: &NodeName, status: &NetworkStatus, directory: &Directory) -> Vec
     if let Some(error) = &status.filter_error {
         problems.push(of_spoofing_filter(host, error));
     }
+    problems.extend(of_guards(host, status));
 
     if status.is_expired(boot_time::now()) {
         // The network service has stopped, which affects every service. What it last found is outdated.
@@ -77,6 +78,21 @@ fn of_spoofing_filter(host: &NodeName, error: &str) -> Problem {
         format!("{host} cannot install its anti-spoofing rules, so a guest could take a host's address: {error}"),
         format!("see `journalctl -u blixard-taps` on {host}"),
     )
+}
+
+/// Returns the problems of the rules for login ports and for user networking.
+fn of_guards(host: &NodeName, status: &NetworkStatus) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (guard, purpose) in [
+        (&status.login_ports, "close the login ports of its guests to other machines"),
+        (&status.loopback, "close its own ports to guests with user networking"),
+    ] {
+        let Some(error) = &guard.error else { continue };
+        let message = format!("{host} cannot {purpose}, so it starts no such guest: {error}");
+        let hint = format!("see `journalctl -u blixard-taps` on {host}");
+        problems.push(Problem::new(ProblemCode::FirewallNotEnforced, Subject::Host(host.as_str()), message, hint));
+    }
+    problems
 }
 
 /// Returns the problems of the floating addresses that another machine uses, or that the provider does not route here.

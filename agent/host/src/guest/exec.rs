@@ -25,6 +25,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Timeout for the first attempt to connect to one address. It is short, so that a stale address delays little.
 pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The port of logins, unless the runner names another. Clients request it in either case.
 pub const SSH_PORT: u16 = 22;
 /// The exit statuses of ssh after its own errors, and of `timeout` after it has stopped the command.
 const SSH_ERROR: i32 = 255;
@@ -112,6 +113,11 @@ pub fn runs_commands(access: &GuestAccess) -> bool {
     access.guest_agent.is_some() || access.login.exists()
 }
 
+/// Returns the port on the guest's network that a client's `port` stands for.
+pub fn network_port(port: u16, login_port: Option<u16>) -> u16 {
+    if port == SSH_PORT { login_port.unwrap_or(port) } else { port }
+}
+
 /// Like [`run`]. Returns the end of the command's standard output.
 ///
 /// # Errors
@@ -141,15 +147,17 @@ pub async fn output(
         None => false,
     };
 
-    let at = match access.addresses[..] {
+    let port = network_port(SSH_PORT, access.login_port);
+    let mut at = match access.addresses[..] {
         [] => return Err(ExecError::NoAddress),
         [first, ..] if is_connected => first,
         // Probe first: ssh has one timeout for connecting and logging in, which is too long for a dead address.
         _ => {
-            let connected = connect(&access.addresses, SSH_PORT, connection.connect_timeout(timeout)).await;
+            let connected = connect(&access.addresses, port, connection.connect_timeout(timeout)).await;
             connected.map_err(|error| ExecError::Unreachable(error.to_string()))?.1
         }
     };
+    at.set_port(port);
 
     let limit = timeout + TIMEOUT_MARGIN + if is_connected { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
     let ssh = ssh(at, &access.login, socket.as_deref(), &with_timeout(command, timeout));
@@ -244,7 +252,7 @@ fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Co
         ssh.current_dir(directory).arg("-S").arg(name);
         ssh.args(["-o", "ControlMaster=auto", "-o", &format!("ControlPersist={}", IDLE_TIMEOUT.as_secs())]);
     }
-    ssh.args(["--", &address, command]);
+    ssh.args(["-p", &at.port().to_string(), "--", &address, command]);
     ssh
 }
 

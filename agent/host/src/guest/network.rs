@@ -11,7 +11,7 @@ use blixard_model::unit::{GuestAccess, VmUnit};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::TcpStream;
 
-use crate::guest::exec::GuestStream;
+use crate::guest::exec::{GuestStream, network_port};
 use crate::net::guests;
 use crate::net::link::{self, link_local_address};
 use crate::run_dir::{InstalledVm, RunDir};
@@ -63,6 +63,7 @@ pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
     let Ok(Some(InstalledVm { unit, work_dir, .. })) = run_dir.vm(instance).read() else { return access };
 
     access.addresses = addresses(&unit);
+    access.login_port = Runner::of(&unit.runner).login_port();
     if !access.login.exists() && Runner::of(&unit.runner).has_guest_agent() {
         access.guest_agent = Some(work_dir);
     }
@@ -85,11 +86,12 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
     assigned.chain(discover_addresses(&on_lans, Path::new(SYS_CLASS_NET))).collect()
 }
 
-/// Connects to a TCP port of a guest.
+/// Connects to a TCP port of a guest. Port 22 stands for the login port, if the runner names one.
 ///
 /// # Errors
 /// Fails if the guest has no known address, or none accepts the connection.
 pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, ConnectError> {
+    let port = network_port(port, Runner::of(&vm.runner).login_port());
     let mut addresses = addresses(vm);
     for address in &mut addresses {
         address.set_port(port);

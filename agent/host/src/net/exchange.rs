@@ -41,6 +41,12 @@ pub struct NetworkStatus {
     pub filtered_taps: BTreeSet<u32>,
     /// Why the anti-spoofing rules are not installed.
     pub filter_error: Option<String>,
+    /// The taps, by interface index, on which only this host can reach the login port.
+    #[serde(skip_serializing_if = "GuardStatus::is_unused")]
+    pub login_ports: GuardStatus,
+    /// The units with user networking, by cgroup id, that cannot reach the host's own ports.
+    #[serde(skip_serializing_if = "GuardStatus::is_unused")]
+    pub loopback: GuardStatus,
     pub attempts: Vec<SpoofingAttempt>,
     /// `None` without services.
     pub services: Option<ServiceReport>,
@@ -63,6 +69,30 @@ pub struct NetworkStatus {
     /// The connections that this host has sent to the replicas of each service.
     pub connections: BTreeMap<VmName, u64>,
     pub firewalls: FirewallStatus,
+}
+
+/// The state of rules that a guest needs before it starts.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GuardStatus {
+    /// The ids of what the installed rules cover.
+    pub guarded: BTreeSet<u64>,
+    /// Why the rules are not installed.
+    pub error: Option<String>,
+}
+
+impl GuardStatus {
+    /// Returns the status after an attempt to install the rules for `wanted`. A failure matters only if there are any.
+    pub fn new(wanted: BTreeSet<u64>, result: Result<(), String>) -> Self {
+        match result {
+            Err(error) if !wanted.is_empty() => Self { guarded: BTreeSet::new(), error: Some(error) },
+            _ => Self { guarded: wanted, error: None },
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The results of the program that routes a floating address to this host.
@@ -200,6 +230,11 @@ impl RunDir {
     /// Holds a [`Directory`]. The network service watches its folder.
     pub fn network_directory(&self) -> PathBuf {
         self.taps().with_file_name("network").join("directory.json")
+    }
+
+    /// Opening this file wakes the network service, which needs no write access to the run directory.
+    pub fn network_wakeup(&self) -> PathBuf {
+        self.network_directory().with_file_name("wakeup")
     }
 
     /// Holds a [`NetworkStatus`].

@@ -43,9 +43,13 @@ pub struct Port {
     pub tap: String,
     pub index: u32,
     pub segment: Segment,
+    /// The bridge that the LAN `default` stands for on this host.
+    pub default_bridge: Option<String>,
     /// Known only for an interface with addresses from the cluster.
     pub mac: Option<String>,
     pub ips: Vec<IpAddr>,
+    /// The TCP port that only this host may connect to.
+    pub login_port: Option<u16>,
     /// Read only for a VM with a firewall.
     pub in_runner: RunnerAddresses,
 }
@@ -66,13 +70,14 @@ impl Guests {
         let mut guests = Self::default();
         for InstalledVm { unit, bridge, .. } in installed(run_dir)? {
             let taps = Taps::from_runner(&Runner::of(&unit.runner));
-            guests.ports.extend(taps.iter().flat_map(|taps| ports(&unit, taps, firewalls)));
+            guests.ports.extend(taps.iter().flat_map(|taps| ports(&unit, taps, bridge.as_deref(), firewalls)));
             let unenforceable = firewalls.policies.get(&unit.instance.vm).and_then(|_| unenforceable(&unit));
             guests.installed.push(InstalledGuest { unit, default_bridge: bridge, taps, unenforceable });
         }
         let found: BTreeSet<_> = guests.ports.iter().map(|port| port.index).collect();
-        for Port { unit, index, .. } in previous.iter().filter(|port| !found.contains(&port.index)) {
-            guests.ports.extend(ports(unit, &taps(unit), firewalls).into_iter().find(|port| port.index == *index));
+        for Port { unit, index, default_bridge, .. } in previous.iter().filter(|port| !found.contains(&port.index)) {
+            let current = ports(unit, &taps(unit), default_bridge.as_deref(), firewalls);
+            guests.ports.extend(current.into_iter().find(|port| port.index == *index));
         }
         Ok(guests)
     }
@@ -115,10 +120,11 @@ pub fn unenforceable(unit: &VmUnit) -> Option<Unenforceable> {
         .then_some(Unenforceable::UnknownMac)
 }
 
-fn ports(unit: &VmUnit, taps: &Taps, firewalls: &FirewallDirectory) -> Vec<Port> {
+fn ports(unit: &VmUnit, taps: &Taps, default_bridge: Option<&str>, firewalls: &FirewallDirectory) -> Vec<Port> {
     let runner = Runner::of(&unit.runner);
     let assigned = unit.addresses.iter().flat_map(|addresses| &addresses.own);
     let addressed: Vec<_> = runner.addressed_interfaces().into_iter().zip(assigned).collect();
+    let login_port = runner.login_port();
     let mut ports = Vec::new();
     for tap in taps.names() {
         let Some(index) = link::index(tap) else { continue };
@@ -134,8 +140,10 @@ fn ports(unit: &VmUnit, taps: &Taps, firewalls: &FirewallDirectory) -> Vec<Port>
             index,
             segment: private_network(taps, tap)
                 .map_or_else(|| Segment::Lan(taps.lan(tap).to_owned()), Segment::Private),
+            default_bridge: default_bridge.map(str::to_owned),
             mac: own.map(|(interface, _)| interface.mac.clone()),
             ips: own.iter().flat_map(|(_, addresses)| ips_in(addresses)).collect(),
+            login_port,
             in_runner: in_runner.unwrap_or_default(),
         });
     }

@@ -20,6 +20,7 @@ const CREDENTIALS: &str = "bin/blixard-credentials";
 pub(super) const DATA_DIRECTORIES: &str = "bin/blixard-data-directories";
 /// The rest of the name is that of the share's socket.
 const DIRECTORY_SHARE_PREFIX: &str = "bin/blixard-directory-share-";
+const LOGIN_PORT: &str = "bin/blixard-login-port";
 const SAVED_FILES: &str = "bin/blixard-saved-files";
 pub const SHARED_STORAGE: &str = "bin/blixard-shared-storage";
 const SNAPSHOT_BEFORE_UPDATE: &str = "bin/blixard-snapshot-before-update";
@@ -51,6 +52,12 @@ impl Runner {
     pub fn static_addresses(&self) -> Vec<IpAddr> {
         let listed = entries(&self.text(STATIC_ADDRESSES).unwrap_or_default());
         listed.iter().filter_map(|(_, ip)| ip.parse().ok()).take(limits::GUEST_ADDRESSES.max).collect()
+    }
+
+    /// Returns the TCP port of an SSH server that only the guest's host may reach, if it has one.
+    pub fn login_port(&self) -> Option<u16> {
+        let port = self.text(LOGIN_PORT)?.lines().find_map(|line| line.strip_prefix("#: "))?.trim().parse().ok()?;
+        (port != 0).then_some(port)
     }
 
     /// Returns the USB devices that the host attaches to the running guest.

@@ -8,6 +8,7 @@ pub mod qemu;
 mod volumes;
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use super::read_text;
@@ -91,6 +92,22 @@ impl Script {
         })
     }
 
+    /// Returns whether the hypervisor opens the guest's connections with sockets of its own.
+    pub fn has_user_network(&self) -> bool {
+        let is_user = |part: &str| matches!(part, "user" | "type=user" | "mode=user" | "passt" | "type=passt");
+        self.option_values().iter().any(|(option, value)| {
+            matches!(option.trim_start_matches('-'), "netdev" | "nic" | "net" | "n") && value.split(',').any(is_user)
+        })
+    }
+
+    /// Returns the TCP addresses to which QEMU's user networking forwards connections of the guest.
+    pub fn guest_forwards(&self) -> Vec<SocketAddr> {
+        let values = self.option_values();
+        let rules =
+            values.iter().flat_map(|(_, value)| value.split(',')).filter_map(|part| part.strip_prefix("guestfwd="));
+        rules.filter_map(forward_targets).flatten().collect()
+    }
+
     /// Returns the TCP ports of the host that QEMU's user networking forwards to the guest.
     pub fn forwarded_ports(&self) -> Vec<u16> {
         let mut ports = Vec::new();
@@ -106,6 +123,24 @@ impl Script {
     pub fn contains(&self, text: &str) -> bool {
         self.text.contains(text)
     }
+}
+
+/// Returns the targets of a `guestfwd` rule. It is `GUEST-cmd:PROGRAM HOST PORT` from microvm.nix, or `GUEST-tcp:HOST:PORT`.
+fn forward_targets(rule: &str) -> Option<Vec<SocketAddr>> {
+    let (_, target) = rule.split_once('-')?;
+    let (host, port) = if let Some(command) = target.strip_prefix("cmd:") {
+        let (rest, port) = command.trim_end().rsplit_once(' ')?;
+        (rest.rsplit_once(' ')?.1, port)
+    } else {
+        target.strip_prefix("tcp:")?.rsplit_once(':')?
+    };
+    let port = port.parse().ok()?;
+
+    let ips: Vec<IpAddr> = match host.trim_matches(['[', ']']) {
+        "" | "0.0.0.0" | "localhost" => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+        ip => vec![ip.parse().ok()?],
+    };
+    Some(ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
 /// Returns the offset of the last line that is neither blank nor a continuation.
@@ -162,6 +197,28 @@ mod tests {
                 (script.mac_addresses(), script.has_own_network()),
                 (["02:00:00:00:00:0a".to_owned()].into(), is_own)
             );
+        }
+    }
+
+    #[test]
+    fn user_networking_is_distinguished_from_other_interfaces_without_a_tap() {
+        let has = |options: &str| Script::new(format!("exec hypervisor {options}")).has_user_network();
+        assert_eq!(["-netdev 'user,id=a'", "-nic id=a,type=user", "-n mode=user,tapif=a"].map(has), [true; 3]);
+        assert_eq!(["-netdev socket,connect=127.0.0.1:1", "--net tap=user", "-name user"].map(has), [false; 3]);
+    }
+
+    #[test]
+    fn only_a_forward_from_the_guest_to_an_address_has_a_target() {
+        for (rule, expected) in [
+            ("guestfwd=tcp:10.0.2.10:80-cmd:/nix/store/a-netcat/bin/nc 127.0.0.1 8080", "127.0.0.1:8080"),
+            ("guestfwd=tcp:10.0.2.10:80-cmd:/bin/nc localhost 81", "127.0.0.1:81 [::1]:81"),
+            ("guestfwd=tcp:10.0.2.10:80-tcp:[::1]:82", "[::1]:82"),
+            ("guestfwd=tcp:10.0.2.10:80-cmd:/bin/nc db.example.com 5432", ""),
+            ("guestfwd=tcp:10.0.2.10:80-cmd:/bin/nc 127.0.0.1 99999", ""),
+            ("hostfwd=tcp:127.0.0.1:8080-:80", ""),
+        ] {
+            let targets = Script::new(format!("exec qemu -netdev 'user,id=a,{rule},'")).guest_forwards();
+            assert_eq!(targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "), expected, "{rule}");
         }
     }
 

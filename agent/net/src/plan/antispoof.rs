@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use blixard_host::net::exchange::Forgery;
 use blixard_host::net::guests::{Port, Segment};
 use blixard_host::net::link::{link_local_address, parse_mac};
+use blixard_model::manifest::networks::DEFAULT_LAN;
 use blixard_model::network::Directory;
 use blixard_model::types::{AddressRange, AddressSet, Interval, NetworkName};
 
@@ -75,9 +76,18 @@ impl Policy {
         match &port.segment {
             Segment::Lan(_) if directory.routers.contains(&port.unit.instance.vm) => Self::Allow,
             Segment::Lan(_) if directory.firewalls.policies.contains_key(&port.unit.instance.vm) => Self::Drop,
-            Segment::Lan(name) if !directory.anti_spoofing.contains_key(name) => Self::Report,
+            Segment::Lan(name) if !has_anti_spoofing(directory, port, name) => Self::Report,
             Segment::Lan(_) | Segment::Private(_) => Self::Drop,
         }
+    }
+}
+
+/// The default LAN is also known by the name of its bridge, and a guest must not escape by using the other name.
+fn has_anti_spoofing(directory: &Directory, port: &Port, lan: &str) -> bool {
+    let is_enabled = |name: &str| directory.anti_spoofing.contains_key(name);
+    match port.default_bridge.as_deref() {
+        Some(bridge) if lan == bridge || lan == DEFAULT_LAN => is_enabled(bridge) || is_enabled(DEFAULT_LAN),
+        _ => is_enabled(lan),
     }
 }
 

@@ -14,6 +14,8 @@ pub(super) const DROP_HIDDEN_HEADER: &str = "frag nexthdr { 0, 43, 44, 51, 60 } 
 pub enum Table {
     AntiSpoofing,
     TapFirewalls,
+    LoginPorts,
+    Loopback,
     TranslatedFirewalls,
     Gateways,
     DirectServices,
@@ -22,9 +24,11 @@ pub enum Table {
 }
 
 impl Table {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::AntiSpoofing,
         Self::TapFirewalls,
+        Self::LoginPorts,
+        Self::Loopback,
         Self::TranslatedFirewalls,
         Self::Gateways,
         Self::DirectServices,
@@ -38,6 +42,8 @@ impl Table {
             Self::AntiSpoofing | Self::Gateways => "blixard",
             Self::TapFirewalls | Self::TranslatedFirewalls => "blixard-firewall",
             Self::DirectServices | Self::TranslatedServices => "blixard-services",
+            Self::LoginPorts => "blixard-login",
+            Self::Loopback => "blixard-loopback",
             Self::Responses => "blixard-responses",
         }
     }
@@ -51,9 +57,9 @@ impl Table {
 impl Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let family = match self {
-            Self::AntiSpoofing | Self::TapFirewalls | Self::DirectServices => "netdev",
+            Self::AntiSpoofing | Self::TapFirewalls | Self::LoginPorts | Self::DirectServices => "netdev",
             Self::TranslatedFirewalls | Self::TranslatedServices | Self::Responses => "ip",
-            Self::Gateways => "inet",
+            Self::Gateways | Self::Loopback => "inet",
         };
         write!(f, "{family} {}", self.name())
     }

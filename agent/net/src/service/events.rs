@@ -1,5 +1,5 @@
 //! The events that wake the network service: changes of links, addresses, routing and nftables rules, VMs' files, the
-//! directory and the results of background jobs.
+//! directory, a launcher's request and the results of background jobs.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -59,6 +59,12 @@ impl Events {
         ] {
             fs::create_dir_all(&folder)?;
             inotify::add_watch(&self.files, folder, changes)?;
+        }
+
+        // If the run directory is full, a launcher waits for the next poll instead.
+        let wakeup = run_dir.network_wakeup();
+        if wakeup.exists() || fs::File::create(&wakeup).is_ok() {
+            inotify::add_watch(&self.files, wakeup, inotify::WatchFlags::OPEN)?;
         }
         Ok(())
     }

@@ -94,8 +94,10 @@ impl Host {
             } else {
                 Segment::Lan(network.to_owned())
             },
+            default_bridge: Some("br0".to_owned()),
             mac: addresses.map(|_| mac),
             ips: unit.ips(),
+            login_port: None,
             in_runner: RunnerAddresses { macs: in_runner.into_iter().collect(), ips: Vec::new() },
             unit,
         });
@@ -181,6 +183,18 @@ pub fn public() -> Host {
         "replicas": [{"number": 0, "ip": "10.80.0.2", "is_ready": true, "has_address": false}],
     });
     services.by_vm.insert("app".parse().unwrap(), parse(app));
+    host
+}
+
+/// Is like [`private`], with two more guests on the LAN. `web` and `plain` have a login port.
+pub fn logins() -> Host {
+    let mut host = private();
+    host.add_guest(24, "plain", "default", None);
+    host.add_guest(25, "open", "default", None);
+    for port in host.ports.iter_mut().filter(|port| ["vm-web", "vm-plain"].contains(&port.tap.as_str())) {
+        port.login_port = Some(7426);
+    }
+    host.facts.own_addresses = parse(json!(["192.168.1.1", "10.80.0.254", "10.80.0.1", "fd00::1"]));
     host
 }
 

@@ -9,6 +9,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use blixard_host::net::guests::Segment;
+use blixard_host::net::user_networks::UserNetwork;
+use blixard_net::plan::loopback;
 use blixard_net::plan::ruleset::Table;
 use hosts::{Host, parse};
 use serde_json::json;
@@ -18,15 +21,15 @@ fn tables(host: &Host) -> Vec<String> {
     let taps = host.tap_plan();
     let mut rulesets = host.plan().rulesets;
     rulesets.extend([(Table::AntiSpoofing, taps.anti_spoofing), (Table::TapFirewalls, taps.firewalls)]);
+    rulesets.insert(Table::LoginPorts, taps.login_ports);
     rulesets.retain(|_, ruleset| !ruleset.is_empty());
     rulesets.iter().map(|(table, ruleset)| ruleset.transaction(*table)).collect()
 }
 
 /// Compares the rules with a file, or rewrites that if `BLIXARD_WRITE` is set.
-fn assert_rules(host: &Host, file: &str) {
+fn assert_rules(tables: &[String], file: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/network").join(file);
-    let tables = tables(host);
-    for table in &tables {
+    for table in tables {
         let mut chains = BTreeSet::new();
         assert_eq!(table.lines().find(|line| line.starts_with("  chain ") && !chains.insert(*line)), None);
     }
@@ -40,10 +43,22 @@ fn assert_rules(host: &Host, file: &str) {
 
 #[test]
 fn the_rules_of_typical_hosts_are_the_reviewed_ones() {
-    assert_rules(&hosts::lan(), "lan.nft");
-    assert_rules(&hosts::private(), "private.nft");
-    assert_rules(&hosts::public(), "public.nft");
-    assert_rules(&hosts::firewalls(), "firewalls.nft");
+    assert_rules(&tables(&hosts::lan()), "lan.nft");
+    assert_rules(&tables(&hosts::private()), "private.nft");
+    assert_rules(&tables(&hosts::public()), "public.nft");
+    assert_rules(&tables(&hosts::firewalls()), "firewalls.nft");
+    assert_rules(&[hosts::logins().tap_plan().login_ports.transaction(Table::LoginPorts)], "logins.nft");
+}
+
+#[test]
+fn the_rules_for_user_networking_are_the_reviewed_ones() {
+    let network = UserNetwork {
+        cgroup: "/sys/fs/cgroup/blixard.slice/blixard-vms.slice/blixard-vm@app-0.service".into(),
+        cgroup_id: 4711,
+        forwards: parse(json!(["127.0.0.1:5432", "[::1]:5432"])),
+    };
+    assert_rules(&[loopback::ruleset(&[network]).transaction(Table::Loopback)], "loopback.nft");
+    assert!(loopback::ruleset(&[]).is_empty());
 }
 
 /// The kernel takes quadratic time to install sets.
@@ -62,6 +77,18 @@ fn the_most_rules_that_a_vm_can_have_add_no_sets() {
     });
     assert_ne!(few, 0);
     assert_eq!(few, many);
+}
+
+#[test]
+fn anti_spoofing_applies_under_either_name_of_the_default_bridge() {
+    let drops = |declared: &str, attached: &str| {
+        let mut host = hosts::lan();
+        host.directory.anti_spoofing = parse(json!({declared: []}));
+        host.ports.truncate(1);
+        host.ports[0].segment = Segment::Lan(attached.to_owned());
+        host.tap_plan().anti_spoofing.to_string().contains("jump drop-forged")
+    };
+    assert_eq!([drops("default", "br0"), drops("br0", "default"), drops("default", "br1")], [true, true, false]);
 }
 
 #[test]

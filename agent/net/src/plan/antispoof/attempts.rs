@@ -82,8 +82,10 @@ mod tests {
             tap: "vm-web".to_owned(),
             index: 7,
             segment,
+            default_bridge: None,
             mac: None,
             ips: Vec::new(),
+            login_port: None,
             in_runner: RunnerAddresses::default(),
         };
         let records = [Record { tap_index: 7, forgery: Forgery::DhcpReply, ip: [10, 0, 0, 9].into() }];
