@@ -8,6 +8,7 @@ let
     types
     ;
   inherit (import ../lib/ports.nix { inherit lib; }) overlap;
+  inherit (import ../lib/private-networks.nix { inherit lib; }) bridgeOf;
   cfg = config.services.blixard;
   eachVm = import ../lib/each-vm.nix cfg;
   inherit (cfg) summaries;
@@ -23,31 +24,44 @@ let
         lib.concatMap (rule: rule.from or rule.to) rules
       )
     );
-  hasAddress =
+  hasStaticAddress =
+    vm: lib.any (text: builtins.match "[^/]*|[^:]*/32|.*/128" text != null) vm.firewall.addresses;
+  hasAddress = vm: vm.addresses != [ ] || hasStaticAddress vm;
+  # The LANs on which the VM's name stands for an address. A prebuilt runner does not show its bridges.
+  lansOf =
     vm:
-    vm.addresses != [ ]
-    || lib.any (text: builtins.match "[^/]*|[^:]*/32|.*/128" text != null) vm.firewall.addresses;
+    let
+      attached = if vm.stated.runners then [ "default" ] else import ../lib/lans.nix { inherit lib; } vm;
+    in
+    lib.subtractLists (vm.network ++ map bridgeOf vm.network) (
+      lib.unique (vm.addresses ++ optionals (hasStaticAddress vm) attached)
+    );
   # The host examines prebuilt runners itself.
   interfacesOf =
     vm:
     if vm.config != null then vm.evaluated.config.microvm.interfaces else vm.image.interfaces or [ ];
 
+  isTap =
+    interface:
+    lib.elem (interface.type or "tap") [
+      "bridge"
+      "tap"
+    ];
+
   refusalsOf =
     vm:
-    map
-      (interface: ''
-        the host cannot filter the interface "${interface.id}" of type "${interface.type}".
-        Use the type "tap" or a private network. To run the VM unfiltered, remove its rules and set firewall.exempt.
-      '')
-      (
-        lib.filter (
-          interface:
-          !lib.elem (interface.type or "tap") [
-            "bridge"
-            "tap"
-          ]
-        ) (interfacesOf vm)
-      );
+    let
+      taps = lib.partition isTap (interfacesOf vm);
+      hasUnknownAddress = vm.stated.runners || lib.length taps.right > lib.length vm.addresses;
+    in
+    map (interface: ''
+      the host cannot filter the interface "${interface.id}" of type "${interface.type}".
+      Use the type "tap" or a private network. To run the VM unfiltered, remove its rules and set firewall.exempt.
+    '') taps.wrong
+    ++ optional (hasUnknownAddress && vm.firewall.addresses == [ ] && vm.router != true) ''
+      the VM's address on the LAN is not known, so it could send from those of other machines.
+      Set firewall.addresses to its address, or to the prefixes from which DHCP and IPv6 autoconfiguration choose one.
+    '';
 
   opens =
     published: rule:
@@ -55,12 +69,7 @@ let
     || lib.any (overlap published.guestPort) (lib.defaultTo [ ] rule.${published.protocol});
   warningsOf =
     vm:
-    let
-      hasUnknownAddress = vm.stated.runners || lib.length (interfacesOf vm) > lib.length vm.addresses;
-    in
-    optional (hasUnknownAddress && vm.firewall.addresses == [ ] && vm.router != true)
-      "the VM's address on the LAN is not known, so it can send from any that the cluster does not know either. Set firewall.addresses."
-    ++ optionals (filtersInbound vm) (
+    optionals (filtersInbound vm) (
       map (
         published:
         "no rule allows ${published.protocol} port ${toString published.guestPort}, which the VM publishes. Add it to firewall.allow."
@@ -81,18 +90,18 @@ let
       the address of ${name} is not known.
       Give it a private network or addresses from the cluster, or set vms.${name}.firewall.addresses.
     '') (lib.filter (name: !summaries.${name}.hasAddress) named.right);
-  peerWarningsOf =
+  forgeryRefusalsOf =
     vm:
     let
-      lans = lib.subtractLists vm.privateNetworks (
-        lib.concatMap (name: summaries.${name}.addressedNetworks or [ ]) vm.firewall.inboundPeers
+      peersByLan = lib.zipAttrs (
+        map (name: lib.genAttrs (summaries.${name}.firewall.lans or [ ]) (_: name)) vm.firewall.peers
       );
-      openLans = lib.filter (lan: !cfg.networks.${lan}.antiSpoofing) (
-        lib.intersectLists lans vm.addressedNetworks
-      );
+      undecided = lib.filterAttrs (lan: _: !cfg.networks.${lan}.statesAntiSpoofing or false) peersByLan;
     in
-    optional (openLans != [ ] && lib.any (other: other.canForge) (lib.attrValues summaries))
-      "a VM without a firewall can send from the addresses of the VMs that these rules name. Set networks.${lib.head openLans}.antiSpoofing.";
+    lib.mapAttrsToList (lan: names: ''
+      the rules name ${lib.concatStringsSep " and " names}, whose addresses on the LAN "${lan}" any VM without a firewall can use.
+      Set services.blixard.networks.${lan}.antiSpoofing = true, after setting router on each VM that routes or serves DHCP there. Set it to false if you trust all VMs on that LAN.
+    '') undecided;
 
   withOption = name: map (text: "services.blixard.vms.${name}.firewall: ${text}");
   ofAll =
@@ -121,11 +130,10 @@ let
     summary = {
       firewall = {
         rendered = render vm;
-        inboundPeers = namesIn (inboundRules vm);
+        lans = lansOf vm;
         peers = namesIn (inboundRules vm ++ lib.defaultTo [ ] vm.firewall.allowOutbound);
       };
       hasAddress = hasAddress vm;
-      canForge = !hasFirewall vm && lib.length (interfacesOf vm) > lib.length vm.network;
     };
     refusals = optionals (hasFirewall vm) (withOption name (refusalsOf vm));
     warnings = optionals (hasFirewall vm) (withOption name (warningsOf vm));
@@ -168,6 +176,5 @@ in
   config.assertions = map (message: {
     assertion = false;
     inherit message;
-  }) (ofAll peerRefusalsOf);
-  config.warnings = ofAll peerWarningsOf;
+  }) (ofAll peerRefusalsOf ++ ofAll forgeryRefusalsOf);
 }

@@ -114,47 +114,57 @@ in
   };
   options.services.blixard.networks = mkOption {
     type = types.attrsOf (
-      types.submodule {
-        options = {
-          addresses = mkOption {
-            type = types.nullOr (
-              types.nonEmptyListOf (types.strMatching "[0-9a-fA-F.:]+-[0-9a-fA-F.:]+/[0-9]{1,3}")
-            );
-            apply = lib.defaultTo [ ];
-            default = null;
-            example = [
-              "10.0.0.100-10.0.0.199/24"
-              "fd00::100-fd00::1ff/64"
-            ];
-            description = ''
-              An IPv4 address range, an IPv6 address range, or one of each, with the network's prefix length. No other
-              machine may use these addresses, so exclude them from DHCP. VMs are never assigned the network address,
-              the broadcast address, or the address of a host or gateway.
-            '';
+      types.submodule (
+        { options, ... }: {
+          options = {
+            addresses = mkOption {
+              type = types.nullOr (
+                types.nonEmptyListOf (types.strMatching "[0-9a-fA-F.:]+-[0-9a-fA-F.:]+/[0-9]{1,3}")
+              );
+              apply = lib.defaultTo [ ];
+              default = null;
+              example = [
+                "10.0.0.100-10.0.0.199/24"
+                "fd00::100-fd00::1ff/64"
+              ];
+              description = ''
+                An IPv4 address range, an IPv6 address range, or one of each, with the network's prefix length. No other
+                machine may use these addresses, so exclude them from DHCP. VMs are never assigned the network address,
+                the broadcast address, or the address of a host or gateway.
+              '';
+            };
+            gateway = servers "Gateways" [ "10.0.0.254" ];
+            dns = servers "DNS servers" [ "10.0.0.254" ];
+            private = mkOption {
+              type = types.nullOr (types.submodule private);
+              default = null;
+              example.subnet = "10.80.0.0/24";
+              description = ''
+                Makes this a private network, which needs no bridge and no addresses from the LAN or the provider. It spans all
+                hosts through an encrypted tunnel, and has only IPv4. VMs join it with
+                {option}`services.blixard.vms.<name>.network`.
+              '';
+            };
+            antiSpoofing = mkOption {
+              type = types.bool;
+              default = false;
+              description = ''
+                Whether hosts drop what a guest on this LAN sends from the address of another VM, a host or a gateway, as well as
+                its DHCP replies and router advertisements. Otherwise {command}`blixard status` only reports them.
+                {option}`services.blixard.vms.<name>.router` exempts a VM. A change restarts no VM. If a firewall rule names a VM
+                that has an address on this LAN, the build fails until this option is set either way.
+              '';
+            };
+            statesAntiSpoofing = mkOption {
+              type = types.bool;
+              internal = true;
+              readOnly = true;
+              default = import ../lib/is-stated.nix { inherit lib; } options.antiSpoofing;
+              description = "Whether the user has set antiSpoofing, even to false.";
+            };
           };
-          gateway = servers "Gateways" [ "10.0.0.254" ];
-          dns = servers "DNS servers" [ "10.0.0.254" ];
-          private = mkOption {
-            type = types.nullOr (types.submodule private);
-            default = null;
-            example.subnet = "10.80.0.0/24";
-            description = ''
-              Makes this a private network, which needs no bridge and no addresses from the LAN or the provider. It spans all
-              hosts through an encrypted tunnel, and has only IPv4. VMs join it with
-              {option}`services.blixard.vms.<name>.network`.
-            '';
-          };
-          antiSpoofing = mkOption {
-            type = types.bool;
-            default = false;
-            description = ''
-              Whether hosts drop what a guest on this LAN sends from the address of another VM, a host or a gateway, as well as
-              its DHCP replies and router advertisements. Otherwise {command}`blixard status` only reports them.
-              {option}`services.blixard.vms.<name>.router` exempts a VM. A change restarts no VM.
-            '';
-          };
-        };
-      }
+        }
+      )
     );
     default = { };
     example = {
@@ -192,7 +202,7 @@ in
 
   config.assertions =
     lib.mapAttrsToList (name: network: {
-      assertion = network.addresses != [ ] || network.private != null || network.antiSpoofing;
+      assertion = network.addresses != [ ] || network.private != null || network.statesAntiSpoofing;
       message = ''
         services.blixard.networks.${name} has no effect.
         Set its addresses, private.subnet or antiSpoofing.

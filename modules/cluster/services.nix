@@ -38,12 +38,32 @@ let
       Remove guestPort.
     '';
 
+  # Servers of DNS and SMTP usually trust their own subnet.
+  trustingPorts = {
+    udp = [ 53 ];
+    tcp = [
+      25
+      53
+      465
+      587
+    ];
+  };
+  trustsNeighbours =
+    published:
+    lib.any (
+      port: overlap port published.port || overlap port published.guestPort
+    ) trustingPorts.${published.protocol};
+
   ofSources =
     vm:
     let
       inherit (vm.service) outboundAddress;
     in
-    optional ((keepsClients vm.service || outboundAddress != null) && !leavesByItsHost vm) ''
+    optional (vm.service.keepClientAddress == null && lib.any trustsNeighbours vm.service.publish) ''
+      the VM publishes SMTP or DNS, and every client would look like a neighbour in its subnet, which can make it an open relay or resolver.
+      Set service.keepClientAddress = true, which requires a private network, or false if the server trusts no address.
+    ''
+    ++ optional ((keepsClients vm.service || outboundAddress != null) && !leavesByItsHost vm) ''
       keepClientAddress and outboundAddress require that all traffic with the outside passes the VM's host.
       Give the VM exactly one private network with NAT, which is that of the service, and no interface on a LAN.
     ''
@@ -57,6 +77,22 @@ let
           outboundAddress is not one of the VM's floating addresses.
           Publish a port on ${outboundAddress}.
         '';
+
+  ofLoginPort =
+    vm:
+    let
+      script =
+        if vm.config != null then
+          vm.evaluated.config.microvm.binScripts.blixard-login-port or null
+        else
+          null;
+      port = lib.removePrefix "#: " (lib.trim script);
+      leadsThere = published: published.protocol == "tcp" && overlap port published.guestPort;
+    in
+    optional (vm.service.publish != [ ] && script != null && lib.any leadsThere vm.service.publish) ''
+      TCP port ${port} of the guest has the SSH server that only its host may reach.
+      Publish another port, or enable services.openssh in the guest, which moves that server to port 22.
+    '';
 
   ofVm =
     name: vm:
@@ -83,6 +119,7 @@ let
       ''
       ++ lib.concatMap ofPort vm.service.publish
       ++ ofSources vm
+      ++ ofLoginPort vm
     );
 
   ports = lib.concatLists (
@@ -138,22 +175,10 @@ let
     )
     ++ lib.concatLists (lib.mapAttrsToList ofShared shared);
 
-  # Servers on these ports usually trust their own subnet.
-  trustsNeighbours =
-    published:
-    lib.any (port: overlap port published.port || overlap port published.guestPort) [
-      25
-      53
-      465
-      587
-    ];
   warningsOf =
     name: vm:
     optional (vm.ready == null && !vm.notifies)
-      "services.blixard.vms.${name} has a service but no readiness check, so its replicas get connections while they boot. Set ready, for example to \"tcp://:80\"."
-    ++
-      optional (vm.service.keepClientAddress == null && lib.any trustsNeighbours vm.service.publish)
-        "services.blixard.vms.${name} publishes SMTP or DNS, and every client looks like a neighbour in its subnet, so it may be an open relay or resolver. Set service.keepClientAddress = true, or false if the server trusts no address.";
+      "services.blixard.vms.${name} has a service but no readiness check, so its replicas get connections while they boot. Set ready, for example to \"tcp://:80\".";
 
   renderPort =
     published:

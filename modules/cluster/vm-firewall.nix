@@ -88,6 +88,7 @@ in
         Addresses on a LAN that the guest configures itself or has reserved in DHCP. In the rules of other VMs, its name
         stands for them. With a firewall, it can send only from these and from its cluster addresses. A prefix, such as
         the one for IPv6 autoconfiguration, only permits sending. Those of {option}`image.interfaces` are included.
+        A VM with a firewall must set this if it has a tap without a cluster address, unless it is a {option}`router`.
       '';
     };
     exempt = mkOption {

@@ -31,7 +31,7 @@ let
           type = port;
           default = config.port;
           defaultText = literalMD "{option}`port`";
-          description = "Port on which the replicas listen. Open it in the guest's firewall. A range keeps its numbers.";
+          description = "Port on which the replicas listen. A range keeps its numbers.";
         };
         protocol = mkOption {
           type = types.enum [
@@ -71,7 +71,9 @@ in
       description = ''
         Ports at which anyone who reaches the hosts reaches the ready replicas, regardless of the hosts' firewalls.
         {option}`firewall.allow` restricts the clients. The replica sees a host's address instead of the client's, unless
-        {option}`service.keepClientAddress` is set. It does not require {option}`service.enable`, and a change restarts no VM.
+        {option}`service.keepClientAddress` is set. It does not require {option}`service.enable`. A NixOS guest's firewall opens
+        each `guestPort` on all interfaces, so a change of these ports or their protocols updates the guest like any change of
+        its {option}`config`, usually with a restart. Other changes restart no VM.
       '';
     };
     keepClientAddress = mkOption {
@@ -81,7 +83,8 @@ in
       description = ''
         Whether the replicas see the address of a client of a published port. Only hosts with a ready replica then serve these
         ports, and a floating address follows a replica. A VM on a private network still appears as its host, in the replica's
-        subnet. It requires a private network with NAT as the VM's only route out. Null is like false, but warns of SMTP and DNS.
+        subnet. It requires a private network with NAT as the VM's only route out. Null is like false, except that the build
+        fails if the VM publishes SMTP or DNS, whose servers usually trust their subnet.
       '';
     };
     outboundAddress = mkOption {

@@ -19,6 +19,7 @@ let
     inherit service;
     network = "backend";
     ready = "tcp://:80";
+    stateless = true;
     config.system = base.system;
   };
   manifestOf = service: (alone { vms.web = web service; }).services.blixard.rendered.manifest;
@@ -54,8 +55,11 @@ let
       inherit publish;
       keepClientAddress = true;
     };
-  warningsOf =
-    service: lib.filter (lib.hasInfix "open relay") (alone { vms.web = web service; }).warnings;
+  refusesAsRelay =
+    service:
+    lib.any (each: !each.assertion && lib.hasInfix "open relay" each.message)
+      (alone { vms.web = web service; }).assertions;
+  udp = published: published // { protocol = "udp"; };
   public = alone {
     networks.backend.private.hostPorts.tcp = [ 443 ];
     vms.web = lib.recursiveUpdate (keeping [ (at floating "10000-19999") ]) {
@@ -87,14 +91,15 @@ let
           (lib.head services.web.publish).lastPort
           privateNetworks.backend.hostPorts
         ];
-    testSmtpAndDnsNeedAChoice = case [ 1 1 0 0 ] (
-      map (service: lib.length (warningsOf service)) [
+    testSmtpAndDnsNeedAChoice = case [ true true false false false ] (
+      map refusesAsRelay [
         { publish = [ { port = 25; } ]; }
         {
           publish = [
             {
               port = 5353;
               guestPort = 53;
+              protocol = "udp";
             }
           ];
         }
@@ -103,6 +108,7 @@ let
           keepClientAddress = false;
         }
         { publish = [ { port = 80; } ]; }
+        { publish = [ (udp { port = 25; }) ]; }
       ]
     );
     testFaultyPublicServices =
@@ -149,7 +155,40 @@ let
             vms.web = prebuilt [ (at null "7000-7422") ];
           };
         });
-    testPublishingChangesNoVm = case plain (removeAttrs published [ "services" ]);
+    testOnlyTheGuestsPortsChangeTheVm =
+      case published.vms
+        (manifestOf { publish = [ (at floating 8080 // { guestPort = 80; }) ]; }).vms;
+    testPublishedPortsAreOpenInTheGuest =
+      let
+        host = alone {
+          vms.web = web {
+            publish = [
+              (at null 8080 // { guestPort = 80; })
+              (at floating "9000-9009")
+              (udp (at floating 443))
+              (udp (at null "10000-19999"))
+            ];
+          };
+        };
+        inherit (host.services.blixard.vms.web.evaluated.config.networking) firewall;
+        ranges = map (range: "${toString range.from}-${toString range.to}");
+      in
+      case
+        [
+          [ 80 ]
+          [ "9000-9009" ]
+          true
+          [ "10000-19999" ]
+        ]
+        [
+          firewall.allowedTCPPorts
+          (ranges firewall.allowedTCPPortRanges)
+          (lib.elem 443 firewall.allowedUDPPorts)
+          (ranges firewall.allowedUDPPortRanges)
+        ];
+    testTheLoginPortCannotBePublished = refuses [ "TCP port 7426 of the guest" ] (alone {
+      vms.web = web { publish = [ (at floating "7000-7999") ]; };
+    });
     testTheDefaults = case {
       network = "backend";
       internal = false;

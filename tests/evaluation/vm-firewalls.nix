@@ -28,6 +28,7 @@ let
     {
       config.system = base.system;
       config.microvm = { inherit interfaces; };
+      stateless = true;
     }
     // settings;
   interface = type: number: {
@@ -64,6 +65,33 @@ let
         inherit message;
       }) (lib.filter (lib.hasInfix ".firewall:") host.warnings);
     };
+  # `client` has an address from the cluster, `fixed` a static one on another LAN, and `db` is on a private network.
+  withNamedPeers =
+    networks:
+    alone {
+      networks = lib.recursiveUpdate { default.addresses = [ "10.0.0.100-10.0.0.199/24" ]; } networks;
+      vms.client = guest [ (interface "tap" "1") ] {
+        firewall.allowOutbound = [
+          {
+            to = [
+              "fixed"
+              "db"
+            ];
+          }
+        ];
+      };
+      vms.fixed = guest [ (interface "bridge" "2" // { bridge = "br1"; }) ] {
+        firewall.addresses = [ "10.0.5.50" ];
+      };
+      vms.db = guest [ ] {
+        network = "backend";
+        firewall.allow = from "client";
+      };
+    };
+  decided = withNamedPeers {
+    default.antiSpoofing = true;
+    br1.antiSpoofing = false;
+  };
 
   failures = lib.runTests {
     testAFirewallChangesNoVm = case (manifestOf { }) (removeAttrs filtered [ "firewalls" ]);
@@ -89,11 +117,13 @@ let
         [
           ''no VM is named "typo"''
           "address of dhcp is not known"
+          "dhcp.firewall: the VM's address on the LAN"
           ''"if1" of type "user"''
           ''"if2" of type "macvtap"''
         ]
         (alone {
           defaultDeny.outbound = true;
+          networks.default.antiSpoofing = true;
           vms.dhcp = appliance {
             firewall.allow = from "typo" ++ from "fixed" ++ from "@any" ++ from "fd00::/8";
           };
@@ -115,20 +145,42 @@ let
           ] { };
           vms.exempt = guest [ (interface "user" "3") ] { firewall.exempt = true; };
         });
-    testWhatStaysOpenOrClosed =
-      warns [ "dhcp.firewall: the VM's address" "networks.default.antiSpoofing" "tcp port 443" ]
-        (alone {
-          networks.default.addresses = [ "10.0.0.100-10.0.0.199/24" ];
-          vms.dhcp = appliance { firewall.allow = [ ]; };
-          vms.open = appliance { };
-          vms.web = guest [ (interface "tap" "1") ] {
-            firewall.allow = from "web";
-            service.publish = [
-              { port = 443; }
-              { port = 8080; }
-            ];
-          };
-        });
+    testAPublishedPortWithoutARule = warns [ "tcp port 443" ] (alone {
+      vms.web = guest [ ] {
+        network = "backend";
+        firewall.allow = from "web";
+        service.publish = [
+          { port = 443; }
+          { port = 8080; }
+        ];
+      };
+    });
+    testANamedPeerOnALanNeedsAChoice = refuses [
+      ''client.firewall: the rules name fixed, whose addresses on the LAN "br1"''
+      ''db.firewall: the rules name client, whose addresses on the LAN "default"''
+    ] (withNamedPeers { });
+    testEitherChoiceIsAccepted = refuses [ ] decided;
+    testOnlyTrueReachesTheManifest = case {
+      default = [ ];
+    } decided.services.blixard.rendered.manifest.antiSpoofing;
+    testAPrefixPermitsAnAddressFromDhcp = refuses [ ] (alone {
+      vms.dhcp = appliance {
+        firewall.allow = [ ];
+        firewall.addresses = [ "10.0.5.0/24" ];
+      };
+    });
+    testAReloadMustKeepTheLoginPortClosed = refuses [ "and other filters" ] (nixos {
+      networking.nftables = {
+        enable = true;
+        flushRuleset = true;
+      };
+      services.blixard = {
+        networks = lib.mkForce { };
+        settings.vms.bridge = "br0";
+        vms.web = guest [ (interface "tap" "1") ] { };
+      };
+      networking.bridges.br0.interfaces = [ ];
+    });
     testAReloadMustKeepTheRules = refuses [ "rules of the VMs' firewalls" ] (nixos {
       networking.nftables = {
         enable = true;

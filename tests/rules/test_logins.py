@@ -4,7 +4,7 @@ from frames import TCP, ipv4, ipv6
 from test_firewalls import ACK, NOBODY, SYN, segment
 from traffic import Outcome, tcp, udp
 
-from hosts import ALPHA, BETA, SERVICE, LoginHost
+from hosts import ALPHA, BETA, LoginHost
 
 LOGIN = 7426
 
@@ -26,7 +26,11 @@ class LoginPorts(LoginHost):
     def test_a_client_that_gets_the_hosts_address_does_not_connect(self) -> None:
         self.assertEqual(tcp(self.app, (self.plain.ip, 80), self.plain).seen_ip, ALPHA)
         self.assertEqual(tcp(self.app, (self.plain.ip, LOGIN), self.plain).outcome, Outcome.DROPPED)
-        self.assertEqual(tcp(self.app, (SERVICE, LOGIN), self.web).outcome, Outcome.DROPPED)
+
+        self.nft("-f -", f"""table ip own {{ chain prerouting {{
+            type nat hook prerouting priority dstnat; iifname br0 tcp dport {{ 81, {LOGIN} }} dnat to {self.web.ip}; }}; }}""")
+        self.assertEqual(tcp(self.outside, (ALPHA, 81), self.web).seen_ip, "10.80.0.254")
+        self.assertEqual(tcp(self.outside, (ALPHA, LOGIN), self.web).outcome, Outcome.DROPPED)
 
     def test_other_ports_guests_and_outgoing_connections_are_not_affected(self) -> None:
         self.assertTrue(tcp(self.outside, (self.plain.ip, 22), self.plain).works())
