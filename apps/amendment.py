@@ -22,7 +22,6 @@ TOPICS = {
     "forwardedPorts": "forwarded ports",
     "service": "service",
     "firewall": "firewall",
-    "canForge": "firewall",
     "shareSockets": "shares",
     "vsockCids": "vsock CID",
     "imageUsb": "USB devices",
@@ -30,6 +29,7 @@ TOPICS = {
     "sharedInstances": "shared storage",
     "writtenImages": "disks",
     "isReplicated": "replication of volumes",
+    "losesFailover": "failover of the root volume",
     "isPrebuilt": "kind of guest",
 }
 NEEDS = {"file": "secret", "directory": "share", "link": "macvtap link", "mount": "shared storage", "usb": "USB device"}

@@ -8,8 +8,8 @@ from collections import defaultdict
 from pathlib import PurePosixPath
 
 from amendment import runners_of
+from declared import plan_command
 from facts import Table
-from outcome import query
 from remote import Host, printable, script_file
 from systems import Texts, parse_subjects
 
@@ -22,7 +22,8 @@ VERSIONED_PATH = re.compile(r"[^-]+-(?P<package>.+?)-(?P<version>[^A-Za-z].*?)(-
 
 def planned_instances(host: Host, manifest: str, status: Table) -> list[Table]:
     """Returns the instances that a manifest changes. Others may keep running from an older runner that is equivalent."""
-    planned = {change["instance"] for change in query(host, f"plan {shlex.quote(manifest)}").get("changes", [])}
+    plan = json.loads(host.read("read the plan", f"{plan_command(manifest)} --json || true") or "{}")
+    planned = {change["instance"] for change in plan.get("changes", [])}
     return [instance for instance in status.get("vms", []) if instance["instance"] in planned]
 
 

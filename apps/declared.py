@@ -14,6 +14,13 @@ def declared_path(host: Host, system_manifest: str = MANIFEST) -> str:
     return host.read("find its manifest", script_file("declared.sh", "path", system_manifest)).strip()
 
 
+def plan_command(manifest: str) -> str:
+    """Returns the command that plans a manifest. A new system's manifest needs its CLI, which may be a newer release."""
+    system = manifest.removesuffix(MANIFEST)
+    path = f"PATH={shlex.quote(system)}/sw/bin:$PATH " if system != manifest else ""
+    return f"{path}blixard plan {shlex.quote(manifest)}"
+
+
 def read_json(host: Host, path: str) -> Table | None:
     """Returns None if there is no such file."""
     text = host.read(f"read {path}", f"[ ! -e {shlex.quote(path)} ] || cat {shlex.quote(path)}")

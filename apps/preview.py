@@ -6,7 +6,7 @@ import shlex
 import sys
 
 from boot_losses import boot_losses
-from declared import MANIFEST, read_json
+from declared import MANIFEST, plan_command, read_json
 from facts import Table
 from remote import Failure, Host, printable, script_file
 from systems import parse_systems
@@ -63,7 +63,7 @@ def show_plan(host: Host, manifest: str, status: Table) -> list[str]:
     current = read_vms(host, MANIFEST) or {}
     if status.get("nodes"):
         # The deployment may be what restores the quorum, or brings the agent that can read this manifest.
-        plan = host.read("read the plan", f"blixard plan {shlex.quote(manifest)} 2>&1 || "
+        plan = host.read("read the plan", f"{plan_command(manifest)} 2>&1 || "
                                           "echo 'warning: the running agent cannot plan this manifest'")
         print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
         instances = status["vms"]
@@ -103,7 +103,7 @@ def show_unused_directories(manifests: dict[Host, str], vms: list[str] | None = 
     # A host knows only the runners that it has, and that of a pinned VM may be on no other.
     for host, manifest in manifests.items():
         # A host without an agent, or with an older one, has no such plan.
-        plan = host.read("read the plan", f"blixard plan --json {shlex.quote(manifest)} 2> /dev/null || true")
+        plan = host.read("read the plan", f"{plan_command(manifest)} --json 2> /dev/null || true")
         with contextlib.suppress(ValueError):
             for each in json.loads(plan).get("unusedDirectories", []):
                 if vms is None or each["instance"].rpartition("-")[0] in vms:

@@ -182,6 +182,13 @@ class Plans(PreviewTest):
         self.assertEqual(preview.show_plan(self.host, self.new, {"nodes": [{}], "vms": vms}), ["db-1", "mail-0", "nas-0"])
         self.assertIn("unknown field\nwarning", self.output.getvalue())
 
+    def test_the_manifest_of_a_new_system_is_planned_by_its_own_cli(self):
+        self.program("blixard", "echo old plan")
+        manifest = self.write("system/etc/blixard/manifest.json", json.dumps({"vms": {}}))
+        self.write("system/sw/bin/blixard", "#!/bin/sh\necho new plan").chmod(0o755)
+        preview.show_plan(self.host, str(manifest), {"nodes": [{}], "vms": []})
+        self.assertIn("new plan", self.output.getvalue())
+
     def test_removals_are_found_even_if_no_agent_responds(self):
         vms = {"db": {"runners": ["one", "two"], "diskMiB": 1}, "web": {"runners": ["one"]}}
         self.write("manifest.json", json.dumps({"vms": vms}))

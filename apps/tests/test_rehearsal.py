@@ -43,7 +43,7 @@ class Rehearsals(LocalHostTest):
 
     def test_a_terminal_is_asked_about_a_directory_that_any_host_finds_unused(self):
         plan = json.dumps({"unusedDirectories": [{"instance": "db-0", "path": "/var/lib/postgresql/16"}]})
-        self.program("blixard", f"case $3 in /pinned/*) echo '{plan}';; /old/*) echo {{}};; *) exit 1;; esac")
+        self.program("blixard", f"case $2 in /pinned/*) echo '{plan}';; /old/*) echo {{}};; *) exit 1;; esac")
         systems = {Host(name, "192.0.2.1"): f"/{name}" for name in ["down", "old", "pinned"]}
         arguments = argparse.Namespace(dry_run=False, skip=[], boot=False, accept_loss=[], rehearse=False, timeout=1)
         steps = dict.fromkeys(["check_survey", "share_secret", "install", "report", "copy_systems"], mock.DEFAULT)
