@@ -274,10 +274,10 @@ in
             };
             group = mkOption {
               type = types.str;
-              default = "kvm";
+              default = "blixard-vm";
               description = ''
-                Group that runs the hypervisors, with `kvm` as a supplementary group. If you change it, you must create
-                the group yourself, or no VM starts.
+                Group that runs the hypervisors, with `kvm` as a supplementary group. Its members can read the VMs'
+                directories. If you change it, you must create the group yourself, or no VM starts.
               '';
             };
             bridge = mkOption {

@@ -1,9 +1,15 @@
 # Services that handle the files of VMs for the agent, which has no capabilities.
-{ config, lib, ... }:
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
 let
   cfg = config.services.blixard;
   blixard = lib.getExe cfg.package;
   inherit (cfg.settings.node) data_dir;
+  inherit (cfg.settings) vms;
   path = import ../lib/unit-path.nix { inherit lib; };
 
   sandbox = import ../lib/confined.nix // {
@@ -19,6 +25,44 @@ let
 in
 {
   config = lib.mkIf cfg.enable {
+    assertions = [
+      {
+        assertion = vms.group != "kvm";
+        message = ''
+          services.blixard on ${config.networking.hostName}: settings.vms.group is "kvm", so whoever may use KVM could read the VMs' directories.
+          Remove the setting. The hypervisors always have kvm as a supplementary group.
+        '';
+      }
+    ];
+
+    # A VM keeps the primary group that it was placed with, so the membership is explicit.
+    users.groups.blixard-vm = lib.mkIf (vms.group == "blixard-vm") { members = [ vms.user ]; };
+
+    # A start closes the directory of its instance. This closes those of running and stopped instances, and set-aside volumes.
+    # Root owns a directory that is a file system of its own, and a running hypervisor needs its group to write there.
+    systemd.services.blixard-close-directories = {
+      description = "Permissions of the directories of Blixard VMs";
+      wantedBy = [ "multi-user.target" ];
+      unitConfig.ConditionPathIsDirectory = lib.replaceStrings [ "%" ] [ "%%" ] "${data_dir}/vms";
+      serviceConfig = sandbox // {
+        # Neither a boot nor a switch waits for a disk that hangs.
+        Type = "exec";
+        RemainAfterExit = true;
+        ExecStart = toString [
+          "${pkgs.findutils}/bin/find ${path "${data_dir}/vms"} -mindepth 1 -maxdepth 1 -type d"
+          "( -group kvm -o -user ${vms.user} -perm /o=rwx )"
+          "( ! -user root -o ! -execdir test -e /run/blixard/vms/{}.json \\; )"
+          "-execdir chmod o= {} \\; -execdir chgrp ${vms.group} {} \\;"
+        ];
+        ReadWritePaths = [ (path "${data_dir}/vms") ];
+        PrivateTmp = false;
+        CapabilityBoundingSet = [
+          "CAP_CHOWN"
+          "CAP_FOWNER"
+        ];
+      };
+    };
+
     systemd.sockets.blixard-access = {
       description = "Socket of the access check for Blixard VM secrets";
       wantedBy = [ "sockets.target" ];

@@ -113,7 +113,9 @@ LOADER = "/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2"
 ACCOUNTS = """
     getent group kvm >/dev/null || groupadd --system kvm
     groupadd --system blixard
-    useradd --system --gid kvm --no-create-home --home-dir /var/empty --shell /usr/sbin/nologin blixard-vm
+    groupadd --system blixard-vm
+    useradd --system --gid blixard-vm --no-create-home --home-dir /var/empty --shell /usr/sbin/nologin blixard-vm
+    usermod --append --groups blixard-vm,kvm blixard-vm
     useradd --system --user-group --no-create-home --home-dir /var/empty --shell /usr/sbin/nologin blixard-task
     useradd --system --gid blixard --no-create-home --home-dir /var/empty --shell /usr/sbin/nologin blixard-due
 """

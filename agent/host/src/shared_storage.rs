@@ -26,7 +26,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use blixard_model::types::Hash;
+use blixard_model::types::{Hash, InstanceId};
 use rustix::fs::{Access, AtFlags, CWD};
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +34,7 @@ use crate::runner::{Runner, SHARED_STORAGE};
 use crate::shell::word;
 
 /// The directory below a mount point that has one directory for each instance. An operator creates it.
-pub(crate) const ROOT: &str = "blixard";
+const ROOT: &str = "blixard";
 
 /// What one instance uses of a shared file system. All paths are absolute.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -122,6 +122,11 @@ impl SharedStorage {
         let Some(json) = runner.shared_storage_json() else { return Ok(None) };
         let parsed = serde_json::from_str::<Self>(&json).ok();
         parsed.filter(Self::is_valid).map(Some).ok_or(StorageError::Damaged)
+    }
+
+    /// Returns the directory in which an instance's runner creates its images.
+    pub fn directory_of(&self, instance: &InstanceId) -> PathBuf {
+        self.mount_point.join(ROOT).join(instance.to_string())
     }
 
     fn is_valid(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Privileged operations on a VM's working directory: ownership repair before a start, and cleanup after the VM leaves.
 
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 use std::{fs, io};
 
@@ -15,6 +15,9 @@ use crate::guest::saved_files;
 use crate::run_dir::{InstalledVm, RunDir};
 use crate::runner::SCRATCH;
 use crate::volumes::VolumeDir;
+
+/// The bits of a mode for users other than the owner and the group.
+const OTHERS: u32 = 0o007;
 
 /// Deletes all of an instance's files except its volumes, unless the instance has been placed on this host again.
 ///
@@ -39,7 +42,8 @@ pub fn check_disk(installed: &InstalledVm, ids: &AccountIds) -> Result<(), Launc
     }
 }
 
-/// Transfers an existing working directory and its files to the VM user, whose uid or gid may have changed.
+/// Transfers an existing working directory and its files to the VM user, whose uid or gid may have changed, and closes the
+/// directory to other users.
 ///
 /// Requires `CAP_CHOWN` and membership of the user's group.
 pub fn repair_ownership(work_dir: &Path, ids: &AccountIds) -> io::Result<()> {
@@ -47,10 +51,14 @@ pub fn repair_ownership(work_dir: &Path, ids: &AccountIds) -> io::Result<()> {
         VolumeDir::new(data_dir).lock(FlockOperation::LockShared)?;
     }
     let Some(before) = if_exists(fs::metadata(work_dir))? else { return Ok(()) };
-    let is_outdated = before.uid() != 0 && (before.uid(), before.gid()) != (ids.uid, ids.gid);
+    let is_open = before.mode() & OTHERS != 0;
+    let is_outdated = before.uid() != 0 && (is_open || (before.uid(), before.gid()) != (ids.uid, ids.gid));
     if is_outdated {
         // Root owns the directory meanwhile, so that its previous owner cannot change it.
         chown(work_dir, Some(0), Some(ids.gid))?;
+    }
+    if is_open {
+        fs::set_permissions(work_dir, fs::Permissions::from_mode(before.mode() & !OTHERS))?;
     }
     let transferred = match fs::read_dir(work_dir) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),

@@ -1,6 +1,6 @@
 //! The launcher's steps before it starts a VM on shared storage.
 
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::{fs, io};
 
@@ -10,11 +10,15 @@ use blixard_model::types::{Failover, InstanceId};
 use super::{ROOT, SharedStorage, StorageError, check_mount};
 use crate::fence::send_request;
 use crate::run_dir::RunDir;
+use crate::shell::word;
 
 /// The variable in which the unit of a VM names the mount point that the host's configuration grants it.
 pub const GRANT_VARIABLE: &str = "BLIXARD_SHARED_STORAGE";
 /// The directory with an empty file for each instance that has had a directory, which outlasts the removal of that.
 const INSTANCES: &str = ".instances";
+
+/// Only the VM user enters the directories of the storage. A group's id may mean another group on another host.
+const PRIVATE: u32 = 0o700;
 
 impl SharedStorage {
     /// Checks that this host will sync the run's writes and, for an automatic VM, reset itself if it cannot.
@@ -64,6 +68,8 @@ impl SharedStorage {
         }
 
         let is_new = self.register(id)?;
+        self.close_to_others(id);
+
         let mut empty_images = Vec::new();
         for path in auto_created {
             let local = work_dir.join(path.file_name().unwrap_or_default());
@@ -92,13 +98,22 @@ impl SharedStorage {
         self.images.iter().any(|image| image.auto_create && image.path == path)
     }
 
+    /// Closes an instance's directory, and its parent with those of the stopped instances. A failure is only logged, because
+    /// some file systems have fixed modes.
+    fn close_to_others(&self, id: &InstanceId) {
+        for directory in [self.directory_of(id), self.mount_point.join(ROOT)] {
+            if let Err(error) = fs::set_permissions(&directory, fs::Permissions::from_mode(PRIVATE)) {
+                eprintln!("blixard launcher: cannot close {} to other users: {error}", word(&directory));
+            }
+        }
+    }
+
     /// Creates an instance's directory and its marker. Returns whether the storage had neither.
     fn register(&self, id: &InstanceId) -> Result<bool, StorageError> {
-        let root = self.mount_point.join(ROOT);
-        let markers = root.join(INSTANCES);
-        let create_directory = |path: &Path| fs::DirBuilder::new().mode(0o750).create(path);
+        let markers = self.mount_point.join(ROOT).join(INSTANCES);
+        let create_directory = |path: &Path| fs::DirBuilder::new().mode(PRIVATE).create(path);
         create_once(&markers, create_directory)?;
-        let is_new_directory = create_once(&root.join(id.to_string()), create_directory)?;
+        let is_new_directory = create_once(&self.directory_of(id), create_directory)?;
         let is_new_marker = create_once(&markers.join(id.to_string()), |path| fs::File::create_new(path)?.sync_all())?;
         Ok(is_new_directory && is_new_marker)
     }
@@ -148,6 +163,26 @@ mod tests {
         fn prepare(&self) -> Result<(), StorageError> {
             self.storage.prepare(&"db-0".parse().unwrap(), &self.dir.path().join("local"))
         }
+    }
+
+    #[test]
+    fn a_start_closes_existing_directories_to_the_group() {
+        let host = Host::new();
+        let own = host.image(0).parent().unwrap();
+        fs::create_dir(own).unwrap();
+        let directories = [own, own.parent().unwrap()];
+        for directory in directories {
+            fs::set_permissions(directory, fs::Permissions::from_mode(0o750)).unwrap();
+        }
+        for index in [0, 1] {
+            fs::write(host.image(index), "data").unwrap();
+        }
+
+        host.prepare().unwrap();
+        assert_eq!(
+            directories.map(|directory| fs::metadata(directory).unwrap().permissions().mode() & 0o777),
+            [0o700; 2]
+        );
     }
 
     #[test]

@@ -91,7 +91,7 @@ with subtest("root without capabilities, as the agent is, can connect to cloud-h
 
 with subtest("without ACLs, the agent can connect too, and another member of the group kvm cannot"):
     alpha.succeed(f"mount -t ramfs -o mode=750 none {work_dir}", "systemctl restart blixard-vm@vsock-0")
-    alpha.wait_until_succeeds(f"setpriv --bounding-set=-all --regid=blixard --groups=kvm {connect}", timeout=MAX_WAIT)
+    alpha.wait_until_succeeds(f"setpriv --bounding-set=-all --regid=blixard --groups=blixard-vm {connect}", timeout=MAX_WAIT)
     assert "Permission denied" in alpha.fail(f"setpriv --reuid=nobody --regid=kvm --clear-groups {connect} 2>&1")
 
 with subtest("a new stop timeout applies without a restart, and a forced stop does not read as a clean one"):
