@@ -18,6 +18,7 @@
     ./host/firewall.nix
     ./cluster/firewalls.nix
     ./host/forwarding.nix
+    ./host/host-paths.nix
     ./cluster/identities.nix
     ./cluster/images.nix
     ./host/interface-names.nix

@@ -9,7 +9,7 @@ let
     ;
   guest = config.evaluated.config;
   fromGuest = config.config != null;
-  inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) absolutePath isHidden isInStore;
 
   sharesOfUnpinned = lib.optionals (fromGuest && config.host == null) guest.microvm.shares;
   isDirectoryShare =
@@ -50,12 +50,18 @@ in
         keep the VM on its host. They prevent live migration, so a move or a drain restarts the VM.
       '';
     };
-    stateless = mkOption {
-      type = types.bool;
-      default = false;
+    hostPaths = mkOption {
+      type = types.nullOr (types.listOf absolutePath);
+      default = null;
+      example = [ "/srv/images" ];
       description = ''
-        Whether the guest may lose everything outside its volumes and saved files at each restart. Otherwise, the build warns
-        if a service in {option}`config` keeps its data or its SSH host key in memory. It has no other effect.
+        Files and directories of the host that the VM's runner uses, beyond the paths that its script names. The hypervisor
+        sees nothing else of its host. List what `microvm.preStart` or `microvm.extraArgsScript` opens indirectly, and each
+        directory in which the runner creates a file or a socket. A VM with {option}`config` and {option}`host` can also
+        write to these paths, as far as their permissions allow.
+
+        If null, `blixard plan` and `blixard doctor` name the VM if its script may use other paths. An empty list states
+        that it uses none. For prebuilt runners, see {option}`services.blixard.hostPaths`.
       '';
     };
     snapshotBeforeUpdate = mkOption {
@@ -73,7 +79,7 @@ in
       example = true;
       description = ''
         Whether taps and macvtaps have exactly their declared `id` on the host, which requires a single replica. Otherwise the
-        replica's number is appended: `tap7` becomes `tap7-0`. If null, they are renamed, and the build warns if the host's
+        replica's number is appended: `tap7` becomes `tap7-0`. If null, they are renamed, and the build fails if the host's
         network configuration refers to the declared name.
       '';
     };

@@ -27,6 +27,7 @@ let
     shares = [ ];
     directories = [ ];
     readOnlyDirectories = [ ];
+    paths = [ ];
     disks = [ ];
     interfaces = [ ];
     pci = [ ];
@@ -93,7 +94,7 @@ let
   opened =
     name: uses:
     let
-      paths = lib.filter (used: !isDevice used) (uses.directories ++ map parent uses.disks);
+      paths = lib.filter (used: !isDevice used) (uses.directories ++ uses.paths ++ map parent uses.disks);
       visible = paths ++ uses.readOnlyDirectories;
       passthru = lib.filter (interface: interface.mode == "passthru") uses.interfaces;
     in

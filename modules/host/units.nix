@@ -40,6 +40,10 @@ let
     stopIfChanged = false;
   };
 
+  # The agent's copy of resolv.conf, at a path that the users of VMs and tasks can reach; see
+  # agent/host/src/confinement/resolver.rs.
+  resolver = "-/run/blixard/resolver:/run/blixard-resolver";
+
   # At shutdown, these units stop only after the host has been drained.
   drained.before = [ "blixard-drain.service" ];
 
@@ -101,6 +105,7 @@ let
           RuntimeDirectory = "blixard-shares";
           RuntimeDirectoryPreserve = "yes";
           PrivateIPC = true;
+          BindReadOnlyPaths = resolver;
           ReadWritePaths = [
             "-/run/blixard/vms"
             "-${cfg.settings.node.data_dir}/vms"
@@ -203,8 +208,11 @@ in
           # The VM user must traverse it to reach the working directories. The cluster state inside has mode 0700.
           StateDirectory = "blixard";
           StateDirectoryMode = "0711";
-          # To list volumes.
-          SupplementaryGroups = [ cfg.settings.vms.group ];
+          # To list volumes. Their directories may still have the group kvm; see vm-files.nix.
+          SupplementaryGroups = [
+            cfg.settings.vms.group
+            "kvm"
+          ];
           # nix-store uses the Nix daemon, so only the GC roots must be writable. /run/systemd is for removing an
           # instance's resource limits (system.control) with the instance.
           ReadWritePaths = [
@@ -522,6 +530,7 @@ in
             DevicePolicy = "closed";
             DeviceAllow = [ "/dev/kvm rw" ];
             PrivateIPC = true;
+            BindReadOnlyPaths = resolver;
             SystemCallFilter = [
               "@system-service"
               "seccomp"

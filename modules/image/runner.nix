@@ -107,6 +107,9 @@ let
       ++ optional (vm.image.cloudInitFile != null) "user-data ${vm.image.cloudInitFile}"
     )
     // lib.mapAttrs' (file: text: lib.nameValuePair "share/cloud-init/${file}" "${text}\n") cloudInit
+    // optionalAttrs (vm.hostPaths != null) {
+      "bin/blixard-host-paths" = list (map (path: "path ${path}") vm.hostPaths);
+    }
     // optionalAttrs vm.snapshotBeforeUpdate { "bin/blixard-snapshot-before-update" = ""; };
 
   buildRunner =

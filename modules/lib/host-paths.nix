@@ -11,6 +11,10 @@ let
 in
 {
   inherit isWithin;
+  # The type of a path in a list with one entry on each line.
+  absolutePath = lib.types.strMatching "/[^\n]*" // {
+    description = "absolute path";
+  };
   isInStore = isWithin builtins.storeDir;
   # Whether ProtectHome= hides the path.
   isAtHome = isWithinAny homes;

@@ -40,6 +40,7 @@ let
     # Opened by the hypervisor itself, as its user.
     directories = sources (filter (share: !share.readOnly) (shares "9p"));
     readOnlyDirectories = sources (filter (share: share.readOnly) (shares "9p"));
+    paths = lib.defaultTo [ ] vm.hostPaths;
     disks = map (volume: { inherit (volume) image; }) (
       filter (volume: hasPrefix "/" volume.image) vm.persistentVolumes
     );

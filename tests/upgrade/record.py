@@ -40,7 +40,7 @@ def export(host: Machine, command: str) -> None:
 
 def export_run_directory(host: Machine, name: str) -> None:
     """Copies the files that the host's processes exchange, without keys."""
-    files = "find vms relay network network-status.json needs.json -type f ! -name '*.login' ! -name identity.json"
+    files = "find vms relay network network-status.json -type f ! -name '*.login' ! -name identity.json"
     export(host, f"mkdir -p run/{name} && cd /run/blixard && cp --parents $({files}) /export/run/{name}")
 
 

@@ -57,6 +57,7 @@ mod ports;
 pub mod recovery;
 mod registration;
 mod relay_facts;
+mod resolver;
 mod role;
 mod runner_inventory;
 mod runtime_thread;
@@ -337,6 +338,7 @@ where
         let _ = api_stopped.await;
     }));
 
+    let resolver = tokio::spawn(resolver::follow(RunDir::new(&config.node.run_dir)));
     let lease_thread = RuntimeThread::start("lease");
     let watchdog = watchdog::start(lease_thread.runtime());
     let mut host = HostContext {
@@ -365,6 +367,7 @@ where
 
     let _ = stop_api.send(());
     drop(host);
+    resolver.abort();
     // Abort open client streams instead of waiting for them.
     api.abort();
     ports.shutdown().await;

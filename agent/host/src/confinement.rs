@@ -8,23 +8,23 @@
 //! 3. Its paths are resolved as the VM user, so it grants nothing that this user lacks.
 //! 4. A layer that the host lacks or denies is skipped, and reported as a [`Gap`].
 //! 5. The host cannot unmount a file system that stays in use through a VM's view; see [`host_namespace`].
+//! 6. Apart from the system, a hypervisor sees only the paths that are named or declared for it.
 
 pub(crate) mod aliases;
 mod domain;
 mod gap;
 mod host_namespace;
 pub mod links;
+pub mod resolver;
 mod root;
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use blixard_model::types::InstanceId;
-use rustix::fs::Access;
 use rustix::process::Pid;
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, UnshareFlags, capabilities, clear_ambient_capability_set,
@@ -34,10 +34,9 @@ use rustix::thread::{
 use crate::files::resolve::Resolved;
 use crate::run_dir::RUN_DIR;
 use crate::runner::Runner;
-use crate::runner::host_paths::{self, HostPaths};
-use crate::shell::word;
+use crate::runner::host_paths::HostPaths;
 pub use domain::Signals;
-pub use gap::{Gap, GapRecord, gaps_of, instances_by_gap};
+pub use gap::{Gap, GapRecord, gaps_of, instances_by_gap, instances_by_unknown_paths};
 use host_namespace::HostNamespace;
 use links::{LinkError, LinkPolicy};
 use root::{Entry, Layout, RootError};
@@ -45,24 +44,22 @@ use root::{Entry, Layout, RootError};
 /// What every view has, as far as the host has it. Each unit has its own `/tmp` and `/var/tmp`.
 const SYSTEM: &str = "/bin /dev /lib /lib32 /lib64 /nix/store /proc /sbin /sys /tmp /usr /var/tmp \
     /etc/alternatives /etc/group /etc/hosts /etc/ld.so.cache /etc/localtime /etc/nsswitch.conf /etc/passwd \
-    /etc/resolv.conf /etc/services /etc/ssl/certs /etc/static /run/current-system /run/opengl-driver /run/udev";
-/// A view has these only if its paths are unknown.
+    /etc/resolv.conf /etc/services /etc/ssl/certs /etc/static /run/blixard-resolver /run/current-system \
+    /run/opengl-driver /run/udev";
+/// A hypervisor's view has these only if a list declares them, so a share of `/run` or `/nix` does not.
 const HOST_SOCKETS: [&str; 2] = ["/nix/var/nix/daemon-socket", "/run/dbus"];
 /// A view has only the files in these directories that it names.
 const BLIXARD_FILES: [&str; 2] = ["/etc/blixard", "/run/blixard-shares"];
-/// Where `/etc/resolv.conf` leads while the host runs systemd-resolved.
-const RESOLVED_DIRECTORY: &str = "/run/systemd/resolve";
 const SHARED_MEMORY: &str = "/dev/shm";
 const TERMINALS: &str = "/dev/pts";
 
 /// What a runner's programs may see.
 pub struct Confinement {
-    uid: u32,
     /// The VM's own directory.
     directory: Option<PathBuf>,
     links: LinkPolicy,
     shown: BTreeSet<PathBuf>,
-    /// Directories that appear empty, apart from what is shown in them, and files that cannot be opened.
+    /// Directories that appear empty, apart from what is shown in them.
     hidden: BTreeSet<PathBuf>,
     /// Like `hidden`, but nothing in them is ever shown, apart from `directory`.
     forbidden: BTreeSet<PathBuf>,
@@ -72,18 +69,10 @@ pub struct Confinement {
     gaps: Vec<Gap>,
 }
 
-/// What is mounted for a path that is shown.
-struct Mount {
-    source: Resolved,
-    /// Whether that is the path's directory.
-    is_parent: bool,
-}
-
 impl Confinement {
     /// Returns a view of the store and the system, for programs of the user `uid`.
     pub fn of_system(uid: u32) -> Self {
         Self {
-            uid,
             directory: None,
             links: LinkPolicy::outside_directories(uid),
             shown: SYSTEM.split_whitespace().map(PathBuf::from).collect(),
@@ -95,32 +84,42 @@ impl Confinement {
         }
     }
 
-    /// Returns the view of a program that uses `paths` and runs in `work_dir`, which must exist below `data_dir`.
-    pub fn new(uid: u32, data_dir: &Path, work_dir: &Path, paths: &HostPaths) -> Self {
+    /// Returns the view of a runner that uses `paths` and runs in `work_dir`, which must exist below `data_dir`.
+    pub fn of_runner(uid: u32, data_dir: &Path, work_dir: &Path, runner: &Runner, paths: &HostPaths) -> Self {
+        let mut view = Self::of_paths(uid, data_dir, work_dir, paths);
+        view.forbid_undeclared_sockets(paths);
+        view.served = runner.virtiofs_shares().into_iter().map(|share| share.source).collect();
+        view
+    }
+
+    /// Returns the view of a task's plain command. One with unknown paths sees the host, where the permissions of the task
+    /// user keep it from the files of VMs.
+    pub fn of_command(uid: u32, data_dir: &Path, work_dir: &Path, command: &[String]) -> Self {
+        let paths = HostPaths::of_command(command);
+        let mut view = Self::of_paths(uid, data_dir, work_dir, &paths);
+        if paths.unknown.is_some() {
+            view.show("/");
+        } else {
+            view.forbid_undeclared_sockets(&paths);
+        }
+        view
+    }
+
+    fn of_paths(uid: u32, data_dir: &Path, work_dir: &Path, paths: &HostPaths) -> Self {
         let mut view = Self::of_system(uid);
         view.links = LinkPolicy::new(uid, work_dir, paths);
         view.set_directory(work_dir);
         view.forbidden.extend(["tasks", "vms"].map(|name| canonical(&data_dir.join(name))));
         view.shown.extend(paths.named.iter().map(|path| work_dir.join(path)));
-
-        match &paths.unknown {
-            Some(reason) => {
-                view.show_host();
-                view.gaps.push(Gap::UnknownPaths(reason.clone()));
-            }
-            None => view.forbidden.extend(HOST_SOCKETS.map(PathBuf::from)),
-        }
         view
     }
 
-    /// Like [`Self::new`], with the paths of a runner.
-    pub fn of_runner(uid: u32, data_dir: &Path, work_dir: &Path, runner: &Runner) -> Self {
-        let mut view = Self::new(uid, data_dir, work_dir, &runner.host_paths());
-        view.served = runner.virtiofs_shares().into_iter().map(|share| share.source).collect();
-        if runner.script().has_own_network() {
-            view.allow_user_networking();
+    fn forbid_undeclared_sockets(&mut self, paths: &HostPaths) {
+        for directory in HOST_SOCKETS {
+            if !paths.declared.iter().any(|path| path.starts_with(directory)) {
+                self.forbid(directory.into());
+            }
         }
-        view
     }
 
     /// Sets the directory that belongs to the VM, if that is more than its working directory.
@@ -131,10 +130,6 @@ impl Confinement {
 
     pub fn show(&mut self, path: impl Into<PathBuf>) {
         self.shown.insert(path.into());
-    }
-
-    pub fn hide(&mut self, path: PathBuf) {
-        self.hidden.insert(path);
     }
 
     /// Hides a canonical path, even from a link or an argument that names it.
@@ -150,52 +145,14 @@ impl Confinement {
     ///
     /// A failure is only logged, because the programs can run without this.
     pub fn attach_to_host(&mut self) {
-        let attached = HostNamespace::open().and_then(|host| {
-            let host = self.host.insert(host);
+        match HostNamespace::open() {
             // Only root reaches a share in a home directory, and only the VM user one on NFS that squashes root.
-            host.add_used(&self.served);
-
-            // A switch of the host may enable systemd-resolved later, and a view cannot get another directory.
-            if self.shown.contains(Path::new(RESOLVED_DIRECTORY)) {
-                host.create_directory(Path::new(RESOLVED_DIRECTORY))?;
-            }
-            Ok(())
-        });
-        if let Err(error) = attached {
-            eprintln!(
+            Ok(host) => self.host.insert(host).add_used(&self.served),
+            Err(error) => eprintln!(
                 "blixard launcher: cannot use the host's mount namespace, so umount may succeed for a disk in use: {error}\n\
                  hint: allow CAP_SYS_PTRACE in this unit"
-            );
+            ),
         }
-    }
-
-    /// Shows the host, with the shared memory of its other users.
-    fn show_host(&mut self) {
-        self.show("/");
-        for entry in std::fs::read_dir(SHARED_MEMORY).into_iter().flatten().flatten() {
-            if entry.metadata().is_ok_and(|file| file.uid() != self.uid) {
-                self.show(entry.path());
-            }
-        }
-    }
-
-    /// Lets a hypervisor resolve names for its guest. That needs the directories of `resolv.conf`, because a file that is
-    /// shown by itself goes stale when the host replaces it.
-    fn allow_user_networking(&mut self) {
-        self.show("/etc");
-        self.show(RESOLVED_DIRECTORY);
-        let resolver = canonical(Path::new("/etc/resolv.conf"));
-        if let Some(directory) = resolver.parent().filter(|parent| !is_top_level(parent)) {
-            self.show(directory);
-        }
-        self.add_gap(Gap::UserNetworking);
-    }
-
-    /// Returns the directories that are shown although nothing names them, and so may have files of other VMs. The calling
-    /// thread must be the VM user's.
-    pub fn open_directories(&self) -> Vec<PathBuf> {
-        let whole = ["/", "/etc"].map(PathBuf::from).into_iter().filter(|directory| self.shown.contains(directory));
-        whole.chain(unnamed_directories(&self.mounts())).collect()
     }
 
     /// Shows what the links in the working directory lead to, and checks all links on the way to what is shown. The
@@ -234,27 +191,15 @@ impl Confinement {
     pub fn enter(mut self) -> io::Result<Vec<Gap>> {
         let entered = with_capabilities(|| {
             root::unshare(UnshareFlags::NEWNS)?;
-            let mounts = self.mounts();
-            let opened = unnamed_directories(&mounts);
-            let layout = self.layout(mounts);
+            let layout = self.layout();
             let used = self.used_paths(&layout);
-            root::enter(layout).map(|()| (opened, used))
+            root::enter(layout).map(|()| used)
         })?;
         match entered {
-            Ok((opened, used)) => {
-                // The holders start before the domain, so that no program in the view can reach their descriptors.
-                self.hold_mounts(&used);
-
-                // On shared storage, an instance has a second directory with its name.
-                let own_name = self.directory.as_ref().and_then(|own| own.file_name());
-                let shared = opened.iter().filter(|directory| directory.file_name() != own_name);
-                self.gaps.extend(shared.map(|directory| Gap::Directory(word(directory))));
-            }
+            // The holders start before the domain, so that no program in the view can reach their descriptors.
+            Ok(used) => self.hold_mounts(&used),
             Err(error @ RootError::Entry(..)) => return Err(io::Error::other(error)),
-            Err(RootError::Unavailable(error)) => {
-                self.gaps.retain(|gap| !matches!(gap, Gap::UnknownPaths(_)));
-                self.gaps.push(Gap::Files(error.to_string()));
-            }
+            Err(RootError::Unavailable(error)) => self.gaps.push(Gap::Files(error.to_string())),
         }
         self.gaps.extend(domain::enter(Signals::Confined).err());
 
@@ -275,9 +220,12 @@ impl Confinement {
     }
 
     /// Decides what is at each path of the view.
-    fn layout(&self, mounts: Vec<Mount>) -> Layout {
+    fn layout(&self) -> Layout {
+        let mut mounts: Vec<_> = self.shown.iter().filter_map(|path| self.find_existing(path)).collect();
+        mounts.retain(|source| !self.is_forbidden(&source.path));
+
         let mut layout = Layout::from([("/".into(), Entry::Empty), (SHARED_MEMORY.into(), Entry::SharedMemory)]);
-        if !mounts.iter().any(|mount| mount.source.path.starts_with(TERMINALS)) {
+        if !mounts.iter().any(|source| source.path.starts_with(TERMINALS)) {
             layout.insert(TERMINALS.into(), Entry::Terminals);
         }
 
@@ -291,9 +239,15 @@ impl Confinement {
             }
         }
 
-        for Mount { source, .. } in mounts {
+        for source in mounts {
             layout.extend(source.links.into_iter().map(|link| (link.path, Entry::Link(link.target))));
             layout.insert(source.path, Entry::Host(source.entry));
+        }
+
+        // Only the units of VMs and tasks have the copy. Other views keep the file that the host has now.
+        let copy = resolver::copy_in_unit();
+        if copy.exists() {
+            layout.insert(resolver::ORIGINAL.into(), Entry::Link(copy));
         }
         layout
     }
@@ -307,47 +261,9 @@ impl Confinement {
         own.map(Path::to_owned).chain(self.served.clone()).collect()
     }
 
-    fn mounts(&self) -> Vec<Mount> {
-        let mounts = self.shown.iter().filter_map(|path| self.find_mount(path));
-        mounts.filter(|mount| !self.is_forbidden(&mount.source.path)).collect()
-    }
-
     fn find_existing(&self, path: &Path) -> Option<Resolved> {
         self.links.resolve(path).ok()?.ok().filter(|found| !found.is_missing)
     }
-
-    /// Returns what to mount for a path: its directory if a program can create the file, as it does each time with a
-    /// socket that it serves.
-    fn find_mount(&self, path: &Path) -> Option<Mount> {
-        let found = self.links.resolve(path).ok()?.ok()?;
-        if found.is_missing {
-            let can_be_created = is_writable(&found.path) && !self.is_part_of_a_name(path);
-            return can_be_created.then_some(Mount { source: found, is_parent: true });
-        }
-
-        let parent = found.path.parent().unwrap_or(&found.path);
-        if found.entry.metadata.file_type().is_socket() && is_writable(parent) {
-            let directory = self.find_existing(parent)?;
-            return Some(Mount { source: Resolved { links: found.links, ..directory }, is_parent: true });
-        }
-        Some(Mount { source: found, is_parent: false })
-    }
-
-    /// Returns whether a missing path is only the start of one that exists, such as `/srv/my` of `/srv/my disk.img`.
-    fn is_part_of_a_name(&self, path: &Path) -> bool {
-        self.shown.iter().any(|whole| host_paths::is_cut_from(path, whole) && self.find_existing(whole).is_some())
-    }
-}
-
-/// Returns the directories that are mounted only for the sake of a file in them.
-fn unnamed_directories(mounts: &[Mount]) -> BTreeSet<PathBuf> {
-    let mut directories = BTreeSet::new();
-    for Mount { source, .. } in mounts.iter().filter(|mount| mount.is_parent) {
-        if !mounts.iter().any(|named| !named.is_parent && source.path.starts_with(&named.source.path)) {
-            directories.insert(source.path.clone());
-        }
-    }
-    directories
 }
 
 /// Returns whether `path` is in the directory `forbidden`. An operator may keep other files beside the instances' directories.
@@ -358,8 +274,8 @@ fn is_reserved(path: &Path, forbidden: &Path) -> bool {
     !forbidden.ends_with("vms") || name.is_empty() || name.parse::<InstanceId>().is_ok()
 }
 
-/// Returns whether every view has this canonical path, so that it cannot be a secret.
-pub(crate) fn is_of_system(path: &Path) -> bool {
+/// Returns whether every view has this canonical path.
+fn is_of_system(path: &Path) -> bool {
     SYSTEM.split_whitespace().any(|system| path == Path::new(system)) || path.starts_with("/nix/store")
 }
 
@@ -394,17 +310,8 @@ fn with_capabilities<T>(action: impl FnOnce() -> Result<T, RootError>) -> io::Re
     Ok(result)
 }
 
-fn is_writable(directory: &Path) -> bool {
-    rustix::fs::access(directory, Access::WRITE_OK).is_ok()
-}
-
 fn canonical(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
-}
-
-/// Returns whether `path` is the root directory, or directly in it.
-pub(crate) fn is_top_level(path: &Path) -> bool {
-    path.parent().is_none_or(|parent| parent.parent().is_none())
 }
 
 #[cfg(test)]

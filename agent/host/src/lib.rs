@@ -15,7 +15,6 @@ pub mod inventory;
 pub mod launcher;
 mod memory_events;
 pub mod migration;
-pub mod neighbours;
 pub mod net;
 pub mod nix;
 mod process;

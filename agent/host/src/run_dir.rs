@@ -88,9 +88,9 @@ impl RunDir {
     pub fn mounts(&self) -> PathBuf {
         self.0.join("mounts")
     }
-    /// Holds the needs of all VMs of the cluster.
-    pub fn needs(&self) -> PathBuf {
-        self.path().join("needs.json")
+    /// Holds a copy of the host's `resolv.conf`.
+    pub fn resolver(&self) -> PathBuf {
+        self.0.join("resolver")
     }
     pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")

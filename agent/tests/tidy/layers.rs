@@ -21,7 +21,6 @@ const HOST: &[&str] = &[
     "backup",
     "import",
     "shared_storage",
-    "neighbours",
     "task_output",
     "net",
     "guest",

@@ -57,6 +57,24 @@ in
     };
     holds = { entry, units, ... }: !(entry ? needs) && units ? blixard-share-web-0-www;
   };
+  "declared paths of the host are listed in the runner, and writable only for a pinned VM" = {
+    vm = {
+      host = "alpha";
+      hostPaths = [ "/srv/my logs" ];
+      config = { };
+    };
+    holds =
+      { replica, units, ... }:
+      replica.binScripts.blixard-host-paths == "#: path /srv/my logs\n"
+      && units."blixard-vm@web-0".serviceConfig.ReadWritePaths == [ ''"-/srv/my logs"'' ];
+  };
+  "an empty list of the host's paths is in the runner too" = {
+    vm = {
+      hostPaths = [ ];
+      config = { };
+    };
+    holds = { entry, replica, ... }: isPortable entry && replica.binScripts.blixard-host-paths == "";
+  };
   "a read-only directory of secrets" = {
     vm = sharing [ (readOnly "keys" "/run/secrets/web") ];
     warned = ''credentials."FILE" = "/run/secrets/web/FILE"'';

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::state::State;
-use blixard_host::neighbours;
 use blixard_host::requirements::{self, access};
 use blixard_host::run_dir::{Account, RunDir};
 use blixard_model::types::{Need, NodeId};
-use blixard_sys::error_chain;
 use tokio::sync::watch;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,20 +32,12 @@ fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
     info.map_or_default(|info| info.capabilities.clone())
 }
 
-/// Checks the files periodically and whenever the needs change, and publishes those for the launchers. Returns when the node stops.
+/// Checks the files periodically and whenever the needs change. Returns when the node stops.
 pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results: watch::Sender<Readable>) {
     let mut changes = handle.changes();
     let mut is_failing = false;
-    let mut published = BTreeSet::new();
 
     while let Ok(needs) = handle.read(|state, _| state.needs().clone()) {
-        if needs != published {
-            match neighbours::publish_needs(&RunDir::new(&run_dir), &needs) {
-                Ok(()) => published.clone_from(&needs),
-                Err(error) => tracing::warn!(error = error_chain(&error), "cannot publish the secrets that views hide"),
-            }
-        }
-
         let paths: BTreeSet<_> = needs.iter().filter(|need| access::path_of(need).is_some()).cloned().collect();
         if !paths.is_empty() {
             let run_dir = run_dir.clone();

@@ -12,6 +12,7 @@ use blixard_host::net::exchange;
 use blixard_host::net::link::calls_netfilter;
 use blixard_host::nix::Archives;
 use blixard_host::run_dir::RunDir;
+use blixard_host::runner::host_paths::UnknownPaths;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
 use blixard_model::fence::{FenceStatus, Stage};
@@ -132,6 +133,9 @@ fn examine_storage(config: &Config) -> proto::HostStorage {
     if !FileSystems::read(&RunDir::new(&config.node.run_dir)).has_fault() {
         directories.push(VolumeDir::new(&config.node.data_dir).root().to_owned());
     }
+    if config.node.allow_volatile_data {
+        directories.clear();
+    }
     let in_memory = directories.iter().filter(|directory| persistence::is_in_memory(directory));
     proto::HostStorage {
         problems: Vec::new(),
@@ -141,7 +145,7 @@ fn examine_storage(config: &Config) -> proto::HostStorage {
     }
 }
 
-/// Examines the running hypervisors, and the links in the directories of all instances.
+/// Examines the running hypervisors, the runners that this host would start next, and the links in the directories of all instances.
 fn examine_confinement(config: &Config) -> proto::HostConfinement {
     let run_dir = RunDir::new(&config.node.run_dir);
     let gaps = confinement::instances_by_gap(&run_dir).into_iter().map(|(gap, instances)| proto::Exposure {
@@ -149,6 +153,12 @@ fn examine_confinement(config: &Config) -> proto::HostConfinement {
         fix: gap.remedy().to_owned(),
         instances: instances.iter().map(ToString::to_string).collect(),
     });
+    let unknown =
+        confinement::instances_by_unknown_paths(&run_dir).into_iter().map(|(unknown, instances)| proto::Exposure {
+            found: unknown.consequence(),
+            fix: UnknownPaths::REMEDY.to_owned(),
+            instances: instances.iter().map(ToString::to_string).collect(),
+        });
 
     // Any access to a hanging disk may block forever.
     let has_fault = FileSystems::read(&run_dir).has_fault();
@@ -156,7 +166,7 @@ fn examine_confinement(config: &Config) -> proto::HostConfinement {
     let links = links.iter().take(MAX_LINKS);
     let links =
         links.map(|link| proto::Exposure { found: link.description(), fix: link.remedy(), instances: Vec::new() });
-    proto::HostConfinement { gaps: gaps.collect(), links: links.collect() }
+    proto::HostConfinement { gaps: gaps.chain(unknown).collect(), links: links.collect() }
 }
 
 /// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::fence::processes_of;
 use crate::run_dir::{self, FileError, RunDir, RunRecord};
+use crate::runner::Runner;
 use crate::runner::host_paths::UnknownPaths;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, thiserror::Error)]
@@ -27,28 +28,23 @@ pub enum Gap {
     Signals,
     #[error("other hypervisors can open its taps, because the host denies it a group of its own")]
     Taps,
-    #[error(
-        "the hypervisor sees the files and sockets of its host, apart from those of Blixard and of other VMs, because its \
-         runner {0}"
-    )]
+    /// Only 0.5.0 has recorded this gap and the following ones. Its hypervisors keep their views until they exit.
+    #[error("the hypervisor sees the files and sockets of its host, because 0.5.0 has started it and its runner {0}")]
     UnknownPaths(UnknownPaths),
-    #[error(
-        "the hypervisor sees the directory {0}, apart from the disks and secrets that other VMs had there at its start, because \
-         its runner creates a file in it"
-    )]
+    #[error("the hypervisor sees the directory {0}, because 0.5.0 has started it and its runner creates a file there")]
     Directory(String),
     #[error(
-        "the hypervisor may see secrets or disks of other VMs, because their file system did not respond at its start"
+        "the hypervisor may see secrets or disks of other VMs, because 0.5.0 has started it while those did not respond"
     )]
     Unresponsive,
-    #[error("the guest can connect to the loopback services of its host, because it has user networking")]
+    #[error("the hypervisor sees all of /etc, because 0.5.0 has started it with user networking")]
     UserNetworking,
 }
 
 impl Gap {
     pub const fn remedy(&self) -> &'static str {
         match self {
-            Self::OlderRelease | Self::Unresponsive => "restart the VM, or migrate it live",
+            Self::OlderRelease | Self::Unresponsive | Self::UserNetworking => "restart the VM, or migrate it live",
             Self::Files(_) => {
                 "allow mounts and CAP_SYS_ADMIN in the VM's unit, and in the host's container if it has one; then restart \
                  the VM"
@@ -57,10 +53,11 @@ impl Gap {
             Self::Signals => "use Linux 6.12 or newer",
             Self::Taps => "run the host outside a user namespace, and restart the VM",
             Self::UnknownPaths(_) => {
-                "name each path in the VM's declaration, instead of in microvm.preStart or microvm.extraArgsScript"
+                "list the paths of the host that it uses in the VM's hostPaths, and restart the VM"
             }
-            Self::Directory(_) => "restart the VM now that the file exists; give a socket a relative path",
-            Self::UserNetworking => "put the VM on a private network, and publish its ports with service.publish",
+            Self::Directory(_) => {
+                "list that directory in the VM's hostPaths if the runner must create the file again, and restart the VM"
+            }
         }
     }
 }
@@ -100,6 +97,18 @@ pub fn instances_by_gap(run_dir: &RunDir) -> BTreeMap<Gap, BTreeSet<InstanceId>>
     for instance in run_dir.instances_with(RunDir::vm).into_iter().filter(|id| !processes_of(id).is_empty()) {
         for gap in gaps_of(run_dir, &instance) {
             instances.entry(gap).or_default().insert(instance.clone());
+        }
+    }
+    instances
+}
+
+/// Returns the instances of this host whose runners have unknown paths, by the reason.
+pub fn instances_by_unknown_paths(run_dir: &RunDir) -> BTreeMap<UnknownPaths, BTreeSet<InstanceId>> {
+    let mut instances: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for instance in run_dir.instances_with(RunDir::vm) {
+        let Ok(Some(installed)) = run_dir.vm(&instance).read() else { continue };
+        if let Some(unknown) = Runner::of(&installed.unit.runner).host_paths_for(&instance.vm).unknown {
+            instances.entry(unknown).or_default().insert(instance);
         }
     }
     instances

@@ -5,12 +5,10 @@
 //! descriptor of the host's mount. The hypervisor must not have that descriptor, because it leads out of the view.
 
 use std::collections::BTreeSet;
-use std::fs::Permissions;
+use std::io;
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{fs, io};
 
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
@@ -33,15 +31,6 @@ impl HostNamespace {
     /// Requires `CAP_SYS_PTRACE`. Later calls need no capability.
     pub fn open() -> io::Result<Self> {
         Ok(Self { root: Pinned::open(Path::new("/proc/1/root/."))?, used: Vec::new() })
-    }
-
-    /// Creates a directory that everyone can read, unless it exists.
-    pub fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let on_host = self.root.path().join(path.trim_prefix("/"));
-        match fs::create_dir(&on_host) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            created => created.and_then(|()| fs::set_permissions(on_host, Permissions::from_mode(0o755))),
-        }
     }
 
     /// Notes the mounts of those paths that the calling thread can reach on the host.

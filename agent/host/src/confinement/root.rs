@@ -8,7 +8,7 @@ use std::{env, fs, io};
 
 use blixard_model::limits;
 use blixard_sys::input;
-use rustix::fs::CWD;
+use rustix::fs::{Access, CWD};
 use rustix::io::Errno;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind, mount_change,
@@ -150,7 +150,7 @@ fn copy_deleted(source: &Pinned, at: &Path) -> io::Result<()> {
     }
     // Writes to a copy would be lost.
     let is_file = source.metadata.is_file();
-    if is_file && super::is_writable(&source.path()) {
+    if is_file && rustix::fs::access(source.path(), Access::WRITE_OK).is_ok() {
         return Err(io::Error::other("it is a bind mount of a deleted file\nhint: unmount it, and mount it again"));
     }
 

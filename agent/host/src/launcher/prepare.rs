@@ -20,11 +20,11 @@ use crate::confinement::{Confinement, Gap, GapRecord};
 use crate::files::fd_link;
 use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files, shares, socket_access};
 use crate::import::seed;
-use crate::neighbours::Neighbours;
 use crate::net::tap::{TapError, Taps};
 use crate::relay::{self, RelayError};
 use crate::run_dir::{FileError, InstalledVm, Lifetime, RunDir};
 use crate::runner::Runner;
+use crate::runner::host_paths::UnknownPaths;
 use crate::runner::script::boot_files::BootFiles;
 use crate::runner::script::qemu::StartMode;
 use crate::volumes::{VolumeDir, label, resize};
@@ -52,7 +52,7 @@ pub(super) fn prepare_vm(
     if !noted_images.is_empty() {
         workdir::check_disk(installed, &launch.ids)?;
     }
-    let view = launch.plan_view(incoming.as_ref())?;
+    let mut view = launch.plan_view(incoming.as_ref())?;
 
     // This can put the copy out of sync, so it follows the checks: if the volumes are missing or have failed, the
     // instance needs its copy.
@@ -89,6 +89,7 @@ pub(super) fn prepare_vm(
     }
     if let Some(storage) = storage {
         storage.prepare(instance, work_dir).map_err(|error| launch.start_error(error))?;
+        view.show(storage.directory_of(instance));
     }
 
     // A guest that arrives has sent its boot notification on its source.
@@ -142,7 +143,12 @@ impl<'a> Launch<'a> {
     fn plan_view(&self, incoming: Option<&Incoming>) -> Result<Confinement, LauncherError> {
         let runner = incoming.map_or_else(|| self.runner.clone(), |incoming| Runner::of(incoming.runner()));
         let work_dir = &self.installed.work_dir;
-        let mut view = Confinement::of_runner(self.ids.uid, data_dir_of(work_dir), work_dir, &runner);
+        let paths = runner.host_paths_for(&self.instance.vm);
+        if let Some(unknown) = &paths.unknown {
+            eprintln!("blixard launcher: {}: {}\nhint: {}", self.instance, unknown.consequence(), UnknownPaths::REMEDY);
+        }
+
+        let mut view = Confinement::of_runner(self.ids.uid, data_dir_of(work_dir), work_dir, &runner, &paths);
         if self.tap_group.is_none() {
             view.add_gap(Gap::Taps);
         }
@@ -150,9 +156,6 @@ impl<'a> Launch<'a> {
 
         let followed = self.ids.run_as(|| view.follow_links()).map_err(|source| self.account_error(source))?;
         followed.map_err(|error| self.start_error(error))?;
-
-        Neighbours { run_dir: self.run_dir.clone(), volumes: self.volumes.clone(), account: self.ids.clone() }
-            .hide_from(&mut view, &runner);
         Ok(view)
     }
 

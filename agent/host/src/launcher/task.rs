@@ -18,13 +18,11 @@ use super::{data_dir_of, exit, exit_cause, file_error, record_exit, record_not_s
 use crate::account::{self, AccountIds};
 use crate::confinement::Confinement;
 use crate::files::open_file;
-use crate::neighbours::Neighbours;
+use crate::net;
 use crate::run_dir::{self, InstalledTask, RunDir};
 use crate::runner::Runner;
-use crate::runner::host_paths::HostPaths;
 use crate::task_output::service::Recording;
 use crate::task_output::{self, retention};
-use crate::volumes::VolumeDir;
 
 /// The disk in the working directory on which `modules/guest/job.nix` records the job's result, and the disk's header.
 const JOB_DISK: &str = "job-status.disk";
@@ -56,6 +54,8 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
     let ids = AccountIds::lookup(&installed.account, runner.map(|_| account::KVM_GROUP)).map_err(account_error)?;
     ids.make_dir(&installed.work_dir)
         .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
+    net::start::await_task_rules(run_dir, &installed.unit)
+        .map_err(|error| LauncherError::Start { name: id.to_string(), source: error.into() })?;
     if let Some(runner) = runner {
         run::begin(&run_dir.task_run(id), Generation(0), runner, false).map_err(file_error(&id))?;
     }
@@ -64,9 +64,8 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
     let outputs = recorder::start(create_recording(run_dir, installed), console, Uid::from_raw(ids.uid))
         .map_err(|source| LauncherError::Recorder { task: id, source })?;
 
-    // The search for other VMs' files starts threads, so it follows the recorder's fork.
     ids.join_groups().map_err(account_error)?;
-    let mut view = plan_view(run_dir, installed, &ids);
+    let mut view = plan_view(installed, ids.uid);
     view.attach_to_host();
     ids.drop_privileges().map_err(account_error)?;
     view.enter().map_err(|error| LauncherError::Start { name: id.to_string(), source: error.into() })?;
@@ -74,20 +73,17 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
 }
 
 /// Decides what the task will see.
-fn plan_view(run_dir: &RunDir, installed: &InstalledTask, ids: &AccountIds) -> Confinement {
+fn plan_view(installed: &InstalledTask, uid: u32) -> Confinement {
     let InstalledTask { unit, work_dir, .. } = installed;
     let data_dir = data_dir_of(work_dir);
-    // A plain command has no group in common with the VMs, so it can read only the secrets that it was given.
     let Some(runner) = runner_of(installed) else {
-        return Confinement::new(ids.uid, data_dir, work_dir, &HostPaths::of_command(&unit.command));
+        return Confinement::of_command(uid, data_dir, work_dir, &unit.command);
     };
 
-    let mut view = Confinement::of_runner(ids.uid, data_dir, work_dir, &runner);
+    let mut view = Confinement::of_runner(uid, data_dir, work_dir, &runner, &runner.host_paths());
     for argument in unit.command.iter().filter(|argument| argument.starts_with('/')) {
         view.show(argument);
     }
-    Neighbours { run_dir: run_dir.clone(), volumes: VolumeDir::new(data_dir), account: ids.clone() }
-        .hide_from(&mut view, &runner);
     view
 }
 

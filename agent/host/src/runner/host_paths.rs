@@ -1,7 +1,7 @@
 //! The paths of the host that a runner or a task's command uses, as far as its text shows them.
 //!
 //! They are known if it runs only programs that open what their arguments name, and if it computes no argument. Everything
-//! that microvm.nix and Blixard's modules generate is of that kind.
+//! that microvm.nix and Blixard's modules generate is of that kind. For any other runner, a list declares the rest.
 
 mod syntax;
 #[cfg(test)]
@@ -10,6 +10,8 @@ mod tests;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use blixard_model::manifest::VmSpec;
+use blixard_model::types::VmName;
 use blixard_model::untrusted::abbreviate;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,6 +21,10 @@ use super::{Runner, read_text};
 use crate::shell::word;
 use syntax::{EXPANSION, SimpleCommand, is_in_name};
 
+/// The list of declared paths in a runner.
+const RUNNER_LIST: &str = "bin/blixard-host-paths";
+/// The directory in which a host has such a list for each VM whose runner cannot bring one.
+const HOST_LISTS: &str = "/etc/blixard/host-paths";
 /// Each hypervisor of microvm.nix but QEMU, whose name varies. `unbuffer` runs stratovirt.
 const HYPERVISORS: [&str; 6] = ["alioth", "cloud-hypervisor", "crosvm", "firecracker", "lkvm", "unbuffer"];
 /// The options of a hypervisor whose value is the kernel's command line, which has paths of the guest.
@@ -53,9 +59,11 @@ const MAX_EXCERPT_BYTES: usize = 120;
 pub struct HostPaths {
     /// Absolute, or relative to the working directory. Some may be text that only looks like a path.
     pub named: BTreeSet<PathBuf>,
+    /// Those of `named` that a list declares.
+    pub declared: BTreeSet<PathBuf>,
     /// The names of the links that `ln` makes.
     pub links: BTreeSet<PathBuf>,
-    /// Why there may be others.
+    /// Why there may be others. A list, even an empty one, states that there are none.
     pub unknown: Option<UnknownPaths>,
 }
 
@@ -77,7 +85,31 @@ pub enum UnknownPaths {
     TooMany,
 }
 
+impl UnknownPaths {
+    pub const REMEDY: &str = "list the paths of the host that it uses in the VM's hostPaths, which may be empty";
+
+    /// Returns what these mean for the next start of a VM.
+    pub fn consequence(&self) -> String {
+        format!("its view may lack paths of the host that it uses, because its runner {self}")
+    }
+}
+
+/// Returns what is unknown about the paths of a declared VM, as far as this host has its first runner.
+pub fn describe_unknown(vm: &VmName, spec: &VmSpec) -> Option<String> {
+    let runner = spec.runners.first().map(Runner::of).filter(Runner::is_runnable)?;
+    let unknown = runner.host_paths_for(vm).unknown?;
+    Some(format!("whether {vm} uses paths that its view lacks, because its runner {unknown}; {}", UnknownPaths::REMEDY))
+}
+
 impl Runner {
+    /// Like [`Self::host_paths`], with the paths that this host declares for `vm`.
+    pub fn host_paths_for(&self, vm: &VmName) -> HostPaths {
+        let mut paths = self.host_paths();
+        paths.add_list(&Path::new(HOST_LISTS).join(vm.as_str()));
+        paths
+    }
+
+    /// Returns the paths that the runner's scripts name, and that its list declares.
     pub fn host_paths(&self) -> HostPaths {
         let mut paths = HostPaths::default();
         let text = read_text(&self.run_program()).unwrap_or_default();
@@ -93,6 +125,7 @@ impl Runner {
         }
 
         paths.add_shutdown_script(&read_text(&self.shutdown_program()).unwrap_or_default());
+        paths.add_list(&self.0.join(RUNNER_LIST));
         paths
     }
 }
@@ -103,6 +136,17 @@ impl HostPaths {
         let mut paths = Self::default();
         paths.add_command(&SimpleCommand { words: words.to_vec(), files: Vec::new() }, 0);
         paths
+    }
+
+    /// Adds the absolute paths of a list with lines of the form `#: path PATH`, if that exists.
+    fn add_list(&mut self, file: &Path) {
+        let Ok(list) = read_text(file) else { return };
+        let listed = list.lines().filter_map(|line| line.strip_prefix("#: path ")).map(PathBuf::from);
+        let paths: Vec<_> = listed.filter(|path| path.is_absolute()).collect();
+        self.unknown = (paths.len() > MAX_PATHS).then_some(UnknownPaths::TooMany);
+
+        self.declared.extend(paths.into_iter().take(MAX_PATHS));
+        self.named.extend(self.declared.iter().cloned());
     }
 
     /// Adds the paths that occur in an argument.
@@ -286,11 +330,6 @@ fn is_plain(name: &str, arguments: &[String], files: &[String]) -> bool {
         _ if SHELLS.contains(&name) => matches!(arguments, [script] if !script.contains(['/', EXPANSION])),
         _ => name.starts_with("mkfs.") || is_listed(PLAIN_PROGRAMS, name),
     }
-}
-
-/// Returns whether `part` is what `whole` would be if it ended at a character that may end a path.
-pub fn is_cut_from(part: &Path, whole: &Path) -> bool {
-    whole.to_string_lossy().strip_prefix(&*part.to_string_lossy()).is_some_and(|rest| rest.starts_with(POSSIBLE_ENDS))
 }
 
 fn program_name(command: &SimpleCommand) -> &str {

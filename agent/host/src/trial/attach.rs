@@ -78,6 +78,8 @@ impl Output {
 /// The sandbox's side of the connections.
 pub struct Server {
     pub addresses: Vec<SocketAddr>,
+    /// The port of the guest that a client's port 22 stands for.
+    pub login_port: Option<u16>,
     pub console: Arc<Output>,
     pub keyboard: tokio::sync::Mutex<ChildStdin>,
 }
@@ -97,7 +99,7 @@ impl Server {
         if port == 0 {
             return self.serve_console(client).await;
         }
-        match exec::connect(&self.addresses, port, CONNECT_TIMEOUT).await {
+        match exec::connect(&self.addresses, exec::network_port(port, self.login_port), CONNECT_TIMEOUT).await {
             Ok((mut guest, _)) => {
                 client.write_all(b"\n").await?;
                 tokio::io::copy_bidirectional(&mut client, &mut guest).await.map(drop)

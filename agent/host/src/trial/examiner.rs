@@ -142,13 +142,22 @@ impl Examiner<'_> {
                 // The service of an unready guest may not have come as far as its migration.
                 Ok(DataState::Empty) if !is_ready => {}
                 Ok(DataState::Fresh | DataState::Empty) => {
-                    let reason =
-                        format!("{unit} starts on the new directory {new}, and nothing has migrated its data in {old}");
+                    let reason = if successors.contains(old) {
+                        format!("{unit} starts without its data, because another file system is mounted at {old}")
+                    } else {
+                        format!("{unit} starts on the new directory {new}, and nothing has migrated its data in {old}")
+                    };
                     return Some(Report::Unready(Failure {
                         reason,
                         symptom: Symptom::DataLeftBehind,
                         ..<_>::default()
                     }));
+                }
+                Ok(DataState::Earlier) if successors.contains(old) => {
+                    doubt = Some(format!(
+                        "{unit} starts on what another file system has at {old}\nhint: check that this is a current \
+                         copy of its data"
+                    ));
                 }
                 Ok(DataState::Earlier) => {
                     doubt = Some(format!(

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use blixard_model::types::ExitCause;
+use blixard_model::types::{ExitCause, VmName};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::process::Child;
 use tokio::runtime::Handle;
@@ -23,11 +23,8 @@ use crate::guest::directory_shares::{self, DirectoryShareError};
 use crate::guest::{login, saved_files, shares};
 use crate::hypervisor::shutdown::Hypervisor;
 use crate::import::seed;
-use crate::neighbours::Neighbours;
-use crate::run_dir::RunDir;
 use crate::runner::Runner;
 use crate::shell::quoted;
-use crate::volumes::VolumeDir;
 
 /// The variable in which the unit names the host's virtiofsd.
 const VIRTIOFSD_VARIABLE: &str = "BLIXARD_VIRTIOFSD";
@@ -43,12 +40,7 @@ pub fn is_unmet_need(error: &StartError) -> bool {
 }
 
 /// Starts the runner in its view, with pipes for its console and its messages. Must be called in a Tokio runtime.
-pub fn start(
-    run_dir: &RunDir,
-    plan: &Plan,
-    owner: &AccountIds,
-    public_key: Option<String>,
-) -> Result<Child, StartError> {
+pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Result<Child, StartError> {
     let unit = &plan.system.unit;
     let runner = &Runner::of(&unit.runner);
     let work_dir = &plan.work_dir;
@@ -58,7 +50,7 @@ pub fn start(
     let blixard = std::env::current_exe()?;
     let wrapper = format!("{} gate isolate --", quoted(&blixard.to_string_lossy()));
     let mut command = runner.qemu_script().and_then(|script| script.through(&wrapper)).ok_or(Obstacle::Runner)?;
-    let mut view = plan_view(run_dir, runner, work_dir, owner);
+    let mut view = plan_view(&unit.instance.vm, runner, work_dir, owner);
     view.show(blixard);
     view.attach_to_host();
     let runtime = Handle::current();
@@ -84,18 +76,15 @@ pub fn start(
 }
 
 /// Decides what the copy will see. It has the daemons of its shares in its own view.
-fn plan_view(run_dir: &RunDir, runner: &Runner, work_dir: &Path, owner: &AccountIds) -> Confinement {
+fn plan_view(vm: &VmName, runner: &Runner, work_dir: &Path, owner: &AccountIds) -> Confinement {
     let (own_directory, data_dir) = directory::around(work_dir);
-    let mut view = Confinement::of_runner(owner.uid, data_dir, work_dir, runner);
+    let mut view = Confinement::of_runner(owner.uid, data_dir, work_dir, runner, &runner.host_paths_for(vm));
     view.set_directory(own_directory);
     // The original's daemons must stay out of reach, although the runner names their sockets.
     view.forbid(shares::SOCKET_DIR.into());
     for share in runner.virtiofs_shares() {
         view.show(share.source);
     }
-
-    Neighbours { run_dir: run_dir.clone(), volumes: VolumeDir::new(data_dir), account: owner.clone() }
-        .hide_from(&mut view, runner);
     view
 }
 

@@ -59,7 +59,7 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
         };
         tokio::select! {
             () = read_requests => {}
-            last = boot(run_dir, &plan, &directory, dnsmasq, &job) => {
+            last = boot(&plan, &directory, dnsmasq, &job) => {
                 let aborted = |error| Report::Aborted(format!("cannot set up the copy: {}", error_chain(&error)));
                 job.send(last.unwrap_or_else(aborted)).await;
             }
@@ -86,7 +86,7 @@ impl Job {
 }
 
 /// Boots the copy, and returns the report of its end.
-async fn boot(run_dir: &RunDir, plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
+async fn boot(plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
     let runner = Runner::of(&plan.system.unit.runner);
     let owner = AccountIds::lookup(&plan.account, Some(KVM_GROUP)).map_err(io::Error::other)?;
     console::log(format!("blixard test copy: booting {}", plan.system.unit.runner).as_bytes());
@@ -96,13 +96,14 @@ async fn boot(run_dir: &RunDir, plan: &Arc<Plan>, directory: &Path, dnsmasq: &Pa
     let addresses = network::create(&plan.system, owner.uid, dnsmasq)?;
     let guest_agent = if public_key.is_none() && runner.has_guest_agent() { Some(plan.work_dir.clone()) } else { None };
     let forwarded_ports = runner.script().forwarded_ports();
-    let access = GuestAccess { addresses, guest_agent, login, forwarded_ports, ..GuestAccess::default() };
+    let login_port = runner.login_port();
+    let access = GuestAccess { addresses, guest_agent, login, login_port, forwarded_ports, ..GuestAccess::default() };
 
     let listener = directory::listen(directory, attach::SOCKET)?;
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
 
-    let mut child = match hypervisor::start(run_dir, plan, &owner, public_key) {
+    let mut child = match hypervisor::start(plan, &owner, public_key) {
         Ok(child) => child,
         Err(error) => return Ok(report_of_failed_start(&error)),
     };
@@ -111,7 +112,7 @@ async fn boot(run_dir: &RunDir, plan: &Arc<Plan>, directory: &Path, dnsmasq: &Pa
     let console = Arc::new(Output::new());
     let console_reader = std::sync::Mutex::new(ConsoleReader::new(Instant::now()));
     let keyboard = Mutex::new(child.stdin.take().expect("stdin is piped"));
-    let server = Server { addresses: access.addresses.clone(), console: Arc::clone(&console), keyboard };
+    let server = Server { addresses: access.addresses.clone(), login_port, console: Arc::clone(&console), keyboard };
     job.send(Report::Started { has_network: !access.addresses.is_empty() }).await;
 
     let examiner = Examiner { plan, access: &access, console: &console, console_reader: &console_reader, job };
@@ -181,7 +182,8 @@ async fn await_ssh(access: &GuestAccess, job: &Job) {
     if access.addresses.is_empty() {
         return;
     }
-    while exec::connect(&access.addresses, SSH_PORT, FIRST_ATTEMPT_TIMEOUT).await.is_err() {
+    let port = exec::network_port(SSH_PORT, access.login_port);
+    while exec::connect(&access.addresses, port, FIRST_ATTEMPT_TIMEOUT).await.is_err() {
         tokio::time::sleep(SSH_POLL_INTERVAL).await;
     }
     job.send(Report::Listening).await;

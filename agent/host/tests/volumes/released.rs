@@ -23,7 +23,7 @@ use blixard_host::volumes::progress::Progress;
 use blixard_host::{migration, relay};
 use blixard_model::command::InstancePhase;
 use blixard_model::network;
-use blixard_model::types::{InstanceId, Need, Timestamp};
+use blixard_model::types::{InstanceId, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -167,12 +167,11 @@ fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
     }
 }
 
-/// An unreadable list counts as empty, which would hide a gap from `blixard doctor`, or show a VM the secrets of others.
+/// An unreadable list counts as empty, which would hide a gap from `blixard doctor`.
 #[test]
 fn the_released_files_of_confinement_keep_their_paths_and_fields() {
     for release in releases_since(11) {
         let host = RunDir::new(release.join("run/network"));
-        assert_round_trip::<BTreeSet<Need>>(&host.needs());
         for instance in ["router-0", "shop-0"].map(|name| name.parse().unwrap()) {
             assert_round_trip::<Vec<Gap>>(&host.vm_gaps(&instance));
             assert!(!gaps_of(&host, &instance).contains(&Gap::OlderRelease), "{instance}");
@@ -208,13 +207,11 @@ fn the_data_directories_of_a_runner_of_level_11_are_read() {
     let runner = tempfile::tempdir().unwrap();
     let list = r#"#: directory {"configured":true,"path":"/var/lib/db","persistent":true,"unit":"db.service"}"#;
     run_dir::write_bytes(&runner.path().join("bin/blixard-data-directories"), list.as_bytes()).unwrap();
-    let expected = DataDirectory {
-        unit: "db.service".to_owned(),
-        path: "/var/lib/db".to_owned(),
-        persistent: true,
-        configured: true,
+    let listed = Runner::new(runner.path()).data_directories().unwrap();
+    let [DataDirectory { unit, path, persistent: true, configured: true, .. }] = &listed[..] else {
+        panic!("{listed:?}")
     };
-    assert_eq!(Runner::new(runner.path()).data_directories(), Some(vec![expected]));
+    assert_eq!([unit, path], ["db.service", "/var/lib/db"]);
 }
 
 #[test]

@@ -41,35 +41,35 @@ with subtest("a share does not show another VM's directory in it, and no view ha
                   "mount -t tmpfs tmpfs /mnt/usb; touch /mnt/usb/file")
     declare("db", "ls /mnt/hung/disk.img; " + serve())
     declare("web", serve("-fsdev local,id=all,path=/var/lib,readonly=on,security_model=none"))
-    declare("free", "words=$(cat /etc/hostname); exec /usr/bin/tail -f /dev/null")
+    declare("mounts", "test -d /mnt; exec /usr/bin/tail -f /dev/null")
     assert sees("web", "/var/lib/dpkg") and not sees("web", f"{VMS}/db-0")
     assert not sees("web", "/etc/ssl/private/key")
 
 with subtest("a restart needs no agent, and leaves no mount on the host"):
     alpha.succeed("systemctl stop blixard.service")
     mounts = alpha.succeed("findmnt --raw --noheadings --output TARGET")
-    for name in ["web", "free"]:
+    for name in ["web", "mounts"]:
         restart(name, "systemctl restart blixard-vm@{0}-0")
     assert alpha.succeed("findmnt --raw --noheadings --output TARGET") == mounts
     alpha.succeed("systemctl start blixard.service")
     wait_for_cluster([alpha])
 
-with subtest("a file system that the host unmounts does not stay in an open view"):
-    assert sees("free", "/mnt/usb/file")
+with subtest("a file system that the host unmounts does not stay in a view of its parent"):
+    assert sees("mounts", "/mnt/usb/file")
     alpha.succeed("umount /mnt/usb")
-    assert not sees("free", "/mnt/usb/file")
+    assert not sees("mounts", "/mnt/usb/file")
 
 with subtest("a file system of another VM that hangs delays no start"):
     alpha.succeed("[ -e /dev/fuse ] || mknod /dev/fuse c 10 229", f"systemd-run --unit hung sh -ec '{HANG}'")
     alpha.wait_until_succeeds("grep /mnt/hung /proc/mounts")
-    for name in ["web", "free"]:
+    for name in ["web", "mounts"]:
         restart(name)
     alpha.succeed("systemctl stop hung; umount /mnt/hung")
 
 with subtest("a host with 300 mounts, as with many containers, and a VM with 5,000 files"):
     alpha.succeed("for n in $(seq 300); do mount --mkdir -t tmpfs tmpfs /mnt/many/$n; done",
                   f"cd {VMS}/web-0 && seq 5000 | xargs touch")
-    for name in ["web", "free"]:
+    for name in ["web", "mounts"]:
         restart(name)
     alpha.succeed("umount /mnt/many/*")
 

@@ -125,28 +125,56 @@ with subtest("an instance, its shutdown script, a task and a test copy reach not
     assert reached(copy, ALL | {"original": f": < {web}/data.img"}) == set()
     alpha.succeed("systemctl stop try")
 
-with subtest("other members of the group kvm cannot read saved files"):
-    alpha.fail(f"runuser -u nobody -g kvm -- cat {db}/.saved-files")
-    alpha.succeed(f"setpriv --regid blixard --groups kvm --bounding-set -all cat {db}/.saved-files > /dev/null")
+with subtest("other members of the group kvm can read nothing in a VM's directory, whatever the modes were"):
+    as_member = "runuser -u nobody -g kvm --"
+    alpha.succeed(f"chmod 644 {db}/data.img {web}/data.img")
+    alpha.fail(f"{as_member} cat {db}/.saved-files")
+    alpha.fail(f"{as_member} cat {db}/data.img")
+    alpha.succeed(f"setpriv --regid blixard --groups blixard-vm --bounding-set -all cat {db}/.saved-files > /dev/null")
 
-with subtest("a runner with unknown paths sees the host, without Blixard's data, other VMs and their secrets"):
-    free = declare("free", add_runner("free", "words=$(cat /srv/photos/one)"))
-    assert reached(free, ALL | {"spare": ": < /run/secrets/spare"}) == {*HOST, "spare"}
-    # As sops-nix does at a switch.
-    alpha.succeed("cp -a /run/secrets.d/1 /run/secrets.d/2 && ln -sfn secrets.d/2 /run/secrets")
-    assert reached(free, {"renewed": ": < /run/secrets/db", "directly": ": < /run/secrets.d/2/db"}) == set()
-    wait_for_explanation("free", "because its runner uses '$(cat /srv/photos/one)'")
+    # These are the directories of an earlier release: of a running instance, set aside, and on a file system of its own.
+    earlier = [web, f"{VMS}/old-0.given-up-1", f"{VMS}/own-0"]
+    alpha.succeed(f"install -d -o blixard-vm -g kvm -m 750 {earlier[0]} {earlier[1]}",
+                  f"install -d -g kvm -m 1770 {earlier[2]}")
+    alpha.succeed(*(f"{as_member} ls {directory}" for directory in earlier))
+    alpha.succeed("systemctl restart blixard-close-directories")
+    for directory in earlier:
+        eventually(f"! {as_member} ls {directory}")
+    assert reached(web, own) == set(own)
+    alpha.succeed(f"rmdir {earlier[1]} {earlier[2]}")
+
+    alpha.succeed(f"chgrp kvm {web} && chmod 755 {web} && {as_member} cat {web}/data.img > /dev/null")
+    restart("web")
+    alpha.fail(f"{as_member} cat {web}/data.img")
+
+with subtest("a runner with unknown paths sees only those that it names, and `plan` and `doctor` name its VM"):
+    free_runner = add_runner("free", "words=$(cat /srv/photos/one)")
+    upcoming = {"version": 1, "vms": wanted["vms"] | {"free": wanted["vms"]["web"] | {"runners": [free_runner]}}}
+    alpha.succeed(f"echo {shlex.quote(json.dumps(upcoming))} > /run/upcoming.json")
+    unknown = json.loads(alpha.succeed("blixard plan --json /run/upcoming.json"))["unknown"]
+    assert any("free uses paths" in line and "$(cat /srv/photos/one)" in line for line in unknown), unknown
+
+    free = declare("free", free_runner)
+    SPARE = {"spare": ": < /run/secrets/spare"}
+    assert reached(free, ALL | SPARE) == {"host-file"}
     assert [finding["found"].split(":")[0] for finding in doctor()] == ["free-0"], doctor()
+    eventually("blixard logs free | grep hostPaths")
 
-with subtest("a file that a runner creates opens its directory, without the disks of other VMs, and only until a restart"):
+with subtest("the host's list adds paths to the view of a VM, but none of another VM's directory"):
+    listed = shlex.join(["/run/secrets/spare", "/run/dbus", VMS, db])
+    alpha.succeed(f"printf '#: path %s\\n' {listed} | install -D /dev/stdin /etc/blixard/host-paths/free")
+    assert not doctor(), doctor()
+    restart("free")
+    assert reached(free, ALL | SPARE) == {"host-file", "spare", "dbus"}
+
+with subtest("a runner creates a file in a directory of the host only if its list has that directory"):
     drop_in = "/run/systemd/system/blixard-vm@log-0.service.d"
-    alpha.succeed(f"mkdir -p {drop_in} && printf '[Service]\\nReadWritePaths=/srv/disks\\n' > {drop_in}/grant.conf",
-                  "systemctl daemon-reload; chown blixard-vm /srv/disks; touch '/srv/disks/my disk.img'")
-    log = declare("log", add_runner("log", "ls '/srv/disks/my disk.img' /dev/pts/ptmx", "-D /srv/disks/log.txt"))
-    assert reached(log, ALL | {"directory": ": > /srv/disks/new"}) == {"directory"}
-    wait_for_explanation("log", "sees the directory /srv/disks")
-    restart("log")
-    assert reached(log, {"log": ": >> /srv/disks/log.txt", "beside": ": < /srv/disks/new"}) == {"log"}
+    grant = "ReadWritePaths=/srv/disks /srv/logs"
+    alpha.succeed(f"mkdir -p {drop_in} && printf '[Service]\\n{grant}\\n' > {drop_in}/grant.conf",
+                  "systemctl daemon-reload; install -d -o blixard-vm /srv/disks /srv/logs")
+    log = declare("log", add_runner("log", "touch /srv/disks/new", "-D /srv/logs/qemu.txt", host_paths="#: path /srv/logs"))
+    assert reached(log, ALL | {"declared": ": > /srv/logs/new", "named": ": > /srv/disks/new"}) == {"declared"}
+    eventually("test -e /srv/logs/qemu.txt")
 
 with subtest("a link of one hypervisor does not close the volume of another VM"):
     ask(free, VOLUME)
@@ -159,10 +187,10 @@ with subtest("a guest with user networking follows the host's resolver, and its 
     slirp = declare("slirp", add_runner("slirp", "", "-netdev user,id=net,hostfwd=tcp::8080-:80"))
     alpha.succeed("echo 'nameserver 192.0.2.53' > /etc/resolv.new && chmod 644 /etc/resolv.new",
                   "mv /etc/resolv.new /etc/resolv.conf")
-    assert "192.0.2.53" in ask(slirp, "cat /etc/resolv.conf")
-    assert reached(slirp, ALL) == set()
-    wait_for_explanation("slirp", "loopback")
-    assert any("loopback" in finding["found"] for finding in doctor()), doctor()
+    wait_for("the new resolver", lambda: ask(slirp, "cat /etc/resolv.conf"), lambda seen: "192.0.2.53" in seen)
+    alpha.succeed("echo x | install -m 400 -o blixard-vm /dev/stdin /etc/later.key")
+    assert reached(slirp, ALL | {"later-secret": ": < /etc/later.key"}) == set()
+    assert not doctor(), doctor()
 
     alpha.succeed("systemd-run --unit local socat TCP-LISTEN:5432,fork,reuseaddr 'SYSTEM:touch /run/reached'")
     for ip in ["127.0.0.1", "192.168.1.1"]:

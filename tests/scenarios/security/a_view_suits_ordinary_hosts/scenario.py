@@ -3,7 +3,7 @@
 VMS = "/var/lib/blixard/vms"
 QEMU = "exec /usr/bin/qemu-system-x86_64 -accel tcg,tb-size=8 -m 16 -S -nodefaults -display none"
 # A computed argument makes the runner's paths unknown.
-OPEN = "words=$(cat /etc/hostname); exec /usr/bin/tail -f /dev/null"
+UNKNOWN_PATHS = "words=$(cat /etc/hostname); exec /usr/bin/tail -f /dev/null"
 USER_NETWORKING = f"{QEMU} -netdev user,id=own"
 
 
@@ -29,6 +29,10 @@ def hypervisor(name):
 def read(name, path):
     """Returns a file as a hypervisor resolves it, or nothing."""
     return alpha.execute(f"nsenter --target {hypervisor(name)} --mount /usr/bin/cat {path}")[1].strip()
+
+
+def wait_for_resolver(name, text):
+    wait_for("the new resolver", lambda: read(name, "/etc/resolv.conf"), lambda seen: seen == text)
 
 
 def stop(*names):
@@ -96,25 +100,25 @@ with subtest("so is that of a task's file, and the task has no child to wait for
     alpha.succeed(f"blixard task cancel {name}")
     wait_for("the task's end", lambda: is_busy("/mnt/input"), lambda busy: not busy)
 
-with subtest("so is one that an open view keeps, because it hides another VM's file there"):
+with subtest("a VM with unknown paths keeps no file system of another VM busy"):
     mount("/mnt/keys")
     alpha.succeed("echo x | install -D -m 440 -g kvm /dev/stdin /mnt/keys/mail/key")
     declare("mail", QEMU, "echo '#: key /mnt/keys/mail/key' > bin/blixard-credentials", needs=["file:/mnt/keys/mail/key"])
-    declare("free", OPEN)
+    declare("free", UNKNOWN_PATHS)
     stop("mail")
-    assert is_busy("/mnt/keys")
-    stop("free")
     assert not is_busy("/mnt/keys")
+    alpha.fail(f"grep /mnt/keys /proc/{hypervisor('free')}/mountinfo")
 
-with subtest("user networking follows the host to systemd-resolved, and back"):
+with subtest("user networking follows the host to systemd-resolved, and back, without seeing the rest of /etc"):
     alpha.succeed("rm -rf /etc/resolv.conf /run/systemd/resolve; echo 'nameserver 192.0.2.1' > /etc/resolv.conf")
     declare("web", USER_NETWORKING)
-    assert read("web", "/etc/resolv.conf") == "nameserver 192.0.2.1"
+    wait_for_resolver("web", "nameserver 192.0.2.1")
     alpha.succeed("mkdir -p /run/systemd/resolve; echo 'nameserver 127.0.0.53' > /run/systemd/resolve/stub-resolv.conf",
                   "ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf")
-    assert read("web", "/etc/resolv.conf") == "nameserver 127.0.0.53"
+    wait_for_resolver("web", "nameserver 127.0.0.53")
     alpha.succeed("rm /etc/resolv.conf; echo 'nameserver 192.0.2.2' > /etc/resolv.conf")
-    assert read("web", "/etc/resolv.conf") == "nameserver 192.0.2.2"
+    wait_for_resolver("web", "nameserver 192.0.2.2")
+    assert read("web", "/etc/os-release") == ""
 
 with subtest("a secret's link may belong to the VM user, as sops-nix makes it"):
     alpha.succeed("install -d -m 755 /run/secrets /srv/keys",
@@ -123,22 +127,16 @@ with subtest("a secret's link may belong to the VM user, as sops-nix makes it"):
     declare("app", f"{QEMU} -fw_cfg name=opt/key,file=/srv/keys/app")
     assert read("app", "/srv/keys/app") == "key"
 
-with subtest("a stale bind mount is shown as the host has it, and hidden if it is another VM's secret"):
+with subtest("a stale bind mount is shown as the host has it"):
     bind_stale("/etc/hosts", "192.0.2.9 printer")
     bind_stale("/etc/own-key", "own", owner="blixard-vm", mode="400")
-    bind_stale("/etc/other-key", "other", owner="blixard-vm", mode="400")
-    declare("other", QEMU, "echo '#: key /etc/other-key' > bin/blixard-credentials", needs=["file:/etc/other-key"])
     declare("stale", f"{QEMU} -fw_cfg name=opt/key,file=/etc/own-key")
     assert (read("stale", "/etc/hosts"), read("stale", "/etc/own-key")) == ("192.0.2.9 printer", "own")
-    declare("whole", USER_NETWORKING)
-    assert (read("whole", "/etc/hosts"), read("whole", "/etc/other-key")) == ("192.0.2.9 printer", "")
 
-with subtest("one that the VM user cannot read stops no VM, although it is beside another VM's secret"):
-    alpha.succeed("echo x | install -D -m 440 -g kvm /dev/stdin /etc/keys/chat")
-    bind_stale("/etc/keys/backup", "root's", mode="600")
-    declare("chat", QEMU, "echo '#: key /etc/keys/chat' > bin/blixard-credentials", needs=["file:/etc/keys/chat"])
-    declare("beside", USER_NETWORKING)
-    assert read("beside", "/etc/keys/backup") == ""
+with subtest("one that the VM user cannot read stops no VM"):
+    bind_stale("/etc/backup-key", "root's", mode="600")
+    declare("closed", f"test -r /etc/backup-key; {QEMU}")
+    assert read("closed", "/etc/backup-key") == ""
 
 with subtest("a disk that is a stale bind mount fails the start, because writes to a copy would be lost"):
     bind_stale(f"{VMS}/disk.img", "rows", owner="blixard-vm")

@@ -26,6 +26,14 @@ if [ ! -e 'data.img' ]; then
   truncate -s 64M 'data.img'
   mkfs.ext4 -L 'data' 'data.img'
 fi
+if [ ! -e 'root.img' ] && [ ! -L 'root.img' ]; then
+  mkdir -p .scratch
+  rm -f .scratch/new
+  mkfs.ext4 '.scratch/new'
+  sync .scratch/new
+  mv .scratch/new 'root.img'
+  sync .
+fi
 exec 3<>/dev/tap$(< /sys/class/net/vm-web/ifindex)
 runtime_args=
 "#;
@@ -118,6 +126,17 @@ fn the_shutdown_script_adds_its_paths_and_leaves_them_known_unless_it_depends_on
             [(RUN_PROGRAM, "#!/bin/sh\nexec firecracker --api-sock /run/fc.sock"), ("bin/microvm-shutdown", script)];
         assert_eq!(TestRunner::with(&files).host_paths().unknown, unknown, "{script}");
     }
+}
+
+#[test]
+fn a_list_adds_its_absolute_paths_and_makes_the_paths_known() {
+    let with_list =
+        |list: &str| TestRunner::with(&[(RUN_PROGRAM, "#!/bin/sh\nprepare /srv/a"), (RUNNER_LIST, list)]).host_paths();
+    let paths = with_list("#!/bin/sh\n#: path /srv/my logs\n#: path ../db-0\n");
+    assert_eq!((absolute(&paths), &paths.unknown), (vec!["/srv/a", "/srv/my logs"], &None));
+    assert_eq!(paths.declared, ["/srv/my logs".into()].into());
+    assert_eq!(with_list("").unknown, None);
+    assert_eq!(with_list(&"#: path /srv\n".repeat(MAX_PATHS + 1)).unknown, Some(UnknownPaths::TooMany));
 }
 
 #[test]
