@@ -79,6 +79,16 @@ pub enum CliError {
     AmbiguousInstance { vm: String, names: String },
     #[error("--label {key} is given twice\nhint: specify one value for each label")]
     DuplicateLabel { key: String },
+    #[error(
+        "cannot create the VM without --disk: {reason}\nhint: add --disk with the size of its images, or --disk 0 if it \
+         has none or may lose them"
+    )]
+    DiskNotStated { reason: String },
+    #[error(
+        "cannot create the VM: {reason}\nhint: set cache_type to \"Writeback\" for that drive in \
+         microvm.firecracker.extraConfig, or add --disk 0 if its data is disposable"
+    )]
+    UnflushedDrive { reason: String },
     #[error(transparent)]
     Backup(BackupError),
     #[error(transparent)]

@@ -24,7 +24,6 @@ let
       hypervisor
       vcpus
       memoryMiB
-      diskMiB
       kvm
       requires
       restart
@@ -107,6 +106,10 @@ let
       volumes = withoutNulls vm.volumePolicy;
       migration = withoutNulls vm.migrationPolicy;
       placement = withoutNulls vm.placementRules;
+      # `blixard check-manifest` refuses a prebuilt runner that creates an image, unless the size is stated.
+      diskMiB = if vm.stated.runners && !vm.stated.diskMiB then null else vm.diskMiB;
+      rootVolume = if vm.hasRootVolume then true else null;
+      guestModule = if vm.hasPrivateLogin || vm.ready == "exec:blixard-ready" then true else null;
       sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB

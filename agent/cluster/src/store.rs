@@ -18,7 +18,9 @@ mod spool;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use backup::{BackupError, BackupHeader, read as read_backup, write as write_backup};
+pub use backup::{
+    BackupError, BackupHeader, SEALED_FILES_SINCE, open_files, read as read_backup, write as write_backup,
+};
 use blixard_core::REPLACE_NODE_HINT;
 use blixard_core::driver::{Checkpoint, CommitOnDisk};
 use blixard_core::state::{RowChange, Table};

@@ -18,7 +18,7 @@ mod replication_orders;
 mod reports;
 mod starts;
 
-pub use health::{liveness_checks, readiness_checks};
+pub use health::{ignore_advisory_checks, liveness_checks, readiness_checks};
 pub use migration_orders::migration_orders;
 use migrations::Verdict;
 pub use migrations::report_reception;

@@ -69,6 +69,7 @@ pub use storage::shared::STORAGE_IDS_SINCE;
 pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
+pub use workload::default_check::CheckRecord;
 pub use workload::fencing::FencingRecord;
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
 pub use workload::manifests::{MAX_LISTED_MANIFESTS, ManifestRecord, PendingManifest, StoredManifest};

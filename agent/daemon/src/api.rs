@@ -36,6 +36,7 @@ use handlers::host_reports::HostReports;
 pub use handlers::instance::{GuestStream, Instances};
 use handlers::local_facts;
 pub use handlers::local_facts::{MemberStatus, PortStatus};
+pub use handlers::manifest_plan::plan_from_backup;
 pub(crate) use handlers::status::rebooted_without_quorum;
 use handlers::status::status;
 pub use handlers::task_output::TaskFiles;

@@ -142,6 +142,7 @@ function about(shown, details) {
     "Placement rules": details?.explained?.rules,
     Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration,
     "Last migration": shown.last_migration && lastMigration(shown.last_migration),
+    Readiness: details?.explained?.readiness,
     Rehearsal: details?.explained?.rehearsal,
     Runner: details?.explained?.instance.runner,
   });

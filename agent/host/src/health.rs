@@ -26,6 +26,7 @@ pub(crate) mod failures;
 mod forwarded;
 mod liveness;
 mod readiness;
+mod serving;
 
 pub use liveness::{LivenessChecks, Suppressed, Verdicts};
 use readiness::Readiness;
@@ -234,7 +235,7 @@ fn save(path: &Path, value: &impl Serialize) {
 
 /// Checks a guest until the task is aborted, never twice at a time.
 async fn watch_readiness(
-    CheckTarget { check, timing, .. }: CheckTarget,
+    CheckTarget { check, timing, service_ports, .. }: CheckTarget,
     find: impl Fn() -> GuestAccess,
     mut readiness: Readiness,
     failure_tx: watch::Sender<Option<Unready>>,
@@ -243,7 +244,21 @@ async fn watch_readiness(
     loop {
         let began = Instant::now();
         let result = run_check(&check, &find, timing.timeout()).await;
-        let pause = readiness.record(result, began, Instant::now());
+        let ended = Instant::now();
+        let serves = match (&result, &service_ports) {
+            (Err(error), Some(ports)) => {
+                let is_past_start = readiness.is_past_start(ended);
+                serving::still_serves(&find(), error, is_past_start, ports, timing.timeout()).await
+            }
+            _ => false,
+        };
+        let pause = readiness.record(result, began, ended);
+        if service_ports.is_some()
+            && let Some(unready) = &mut readiness.unready
+        {
+            unready.serves = Some(serves);
+        }
+
         if *failure_tx.borrow() != readiness.unready {
             save(&find().readiness, &readiness.phase());
             failure_tx.send_replace(readiness.unready.clone());
@@ -414,7 +429,7 @@ mod tests {
         let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
         let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();
-        let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };
+        let target = CheckTarget { check, timing: CheckTiming::default(), run: 0, service_ports: None };
         let wanted = |health| BTreeMap::from([(id.clone(), (target.clone(), health))]);
         let mut checks = HealthChecks::new(Arc::new(|_| GuestAccess::default()));
         let mut changes = checks.changes();
@@ -440,7 +455,7 @@ mod tests {
         let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
         let check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();
-        let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };
+        let target = CheckTarget { check, timing: CheckTiming::default(), run: 0, service_ports: None };
         let agent = |health| {
             let access = GuestAccess { readiness: dir.path().join("readiness"), ..GuestAccess::default() };
             let mut checks = HealthChecks::new(Arc::new(move |_| access.clone()));

@@ -38,13 +38,13 @@ mod user;
 pub use host::{MAX_HOST_ADDRESSES, NewNode, NodeInfo};
 pub use maintenance::{Downtime, ShutdownStep};
 pub use reply::{CommandResponse, ManifestReply, Reply};
-pub use report::{InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
+pub use report::{CHECK_FINDINGS_SINCE, CheckFinding, InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 pub use request::{AuditAction, Request, TraceParent};
 pub use rollout::RolloutStep;
 pub use runners::{
     IMAGE_DIGESTS_SINCE, INVENTORY_SINCE, ImageDigest, ImageDigests, RunnerInventory, RunnerPresence, RunnersDigest,
 };
-pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
+pub use saved_files::{KEPT_FILES_SINCE, MAX_KEPT_FILES, MAX_SAVED_BYTES, SavedFiles};
 pub use scheduling::{RULES_SINCE, RelocationReason, SchedulingDecision};
 pub use task::{MAX_TASK_COMMAND_BYTES, ScheduledRun, TaskOptions, TaskSpec};
 pub use user::User;
@@ -444,6 +444,10 @@ pub enum Command {
     DecideFloating {
         address: Ipv4Addr,
         decision: floating::Decision,
+    },
+    /// Deletes the saved files of an instance that has been removed.
+    DeleteSavedFiles {
+        instance: InstanceId,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

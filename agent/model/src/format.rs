@@ -256,8 +256,9 @@ since!(since_8, 8);
 since!(since_9, 9);
 since!(since_10, 10);
 since!(since_11, 11);
-#[cfg(feature = "next-level")]
 since!(since_12, 12);
+#[cfg(feature = "next-level")]
+since!(since_13, 13);
 
 /// Returns whether JSON omits a field, for `skip_serializing_if`. A released program that refuses unknown fields can
 /// then still read every value that does not use the field.

@@ -32,4 +32,6 @@ pub struct CheckTarget {
     pub timing: CheckTiming,
     /// The unit's restart count, which distinguishes this run from the next.
     pub run: u32,
+    /// For the default check of a VM with a service: the guest's published TCP ports, which may be none.
+    pub service_ports: Option<Vec<u16>>,
 }

@@ -3,7 +3,8 @@
 //! docs/design/services.md has the reasons. The invariants are:
 //!
 //! 1. A host sends a new connection only to a replica that is ready in its directory, and refuses it if none is.
-//!    While no replica is known to be ready and reachable, those count that last were, or else those that are paused.
+//!    While no replica is known to be ready and reachable, those count that fail only the default check and still
+//!    answer, or else those that last were ready, or else those that are paused.
 //!    The one exception is a leaving replica whose floating address waits for long requests before it moves.
 //! 2. A change of the ready replicas moves no open TCP connection.
 //! 3. A voluntary stop waits until all hosts that are reachable or have a lease have applied it, for a bounded time,

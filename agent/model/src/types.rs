@@ -219,7 +219,7 @@ impl Level {
     /// The level that every agent supports.
     pub const OLDEST: Self = Self(1);
     /// The newest level that this agent supports.
-    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 12 } else { 11 });
+    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 13 } else { 12 });
 }
 number_newtype!(
     /// A Raft term. Each term has at most one leader.

@@ -575,6 +575,9 @@ pub struct PlanReply {
     /// As far as the responding host has the current and the new runners.
     #[prost(message, repeated, tag = "5")]
     pub unused_directories: ::prost::alloc::vec::Vec<UnusedDirectory>,
+    /// The VMs that lose their rollback, their failover or their root volume, or find no standby, one line each.
+    #[prost(string, repeated, tag = "6")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A directory on a volume or share in which a guest's service keeps data, and that its new system does not use.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -797,6 +800,9 @@ pub struct Explained {
     /// What the confinement of its running hypervisor leaves open, and why, one line each.
     #[prost(string, repeated, tag = "10")]
     pub exposures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its readiness check, and whether that is only advisory.
+    #[prost(string, tag = "11")]
+    pub readiness: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1067,6 +1073,30 @@ pub struct ListVolumesRequest {
 pub struct ListVolumesReply {
     #[prost(message, repeated, tag = "1")]
     pub volumes: ::prost::alloc::vec::Vec<Volumes>,
+    #[prost(message, repeated, tag = "2")]
+    pub saved_files: ::prost::alloc::vec::Vec<SavedArchive>,
+}
+/// The saved files of an instance, which the cluster stores.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SavedArchive {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// used, or kept (for an instance that has been removed).
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSavedFilesRequest {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSavedFilesReply {
+    /// Log index of the change.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
 }
 /// A directory with the volumes of an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1482,6 +1512,9 @@ pub struct BackupRequest {
 pub struct BackupPiece {
     #[prost(bytes = "vec", tag = "1")]
     pub bytes: ::prost::alloc::vec::Vec<u8>,
+    /// Whether the backup leaves out the saved files, because its server has no cluster secret to encrypt them with.
+    #[prost(bool, tag = "2")]
+    pub lacks_saved_files: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeaderRequest {
@@ -4821,6 +4854,31 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadLogProgress"));
             self.inner.unary(req, path, codec).await
         }
+        /// Deletes the saved files of an instance that has been removed.
+        pub async fn delete_saved_files(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteSavedFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteSavedFilesReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/DeleteSavedFiles",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "DeleteSavedFiles"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5366,6 +5424,14 @@ pub mod api_server {
             request: tonic::Request<super::ReadLogProgressRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadLogProgressReply>,
+            tonic::Status,
+        >;
+        /// Deletes the saved files of an instance that has been removed.
+        async fn delete_saved_files(
+            &self,
+            request: tonic::Request<super::DeleteSavedFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteSavedFilesReply>,
             tonic::Status,
         >;
     }
@@ -8680,6 +8746,51 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadLogProgressSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/DeleteSavedFiles" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteSavedFilesSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::DeleteSavedFilesRequest>
+                    for DeleteSavedFilesSvc<T> {
+                        type Response = super::DeleteSavedFilesReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteSavedFilesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::delete_saved_files(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteSavedFilesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -77,6 +77,7 @@ pub enum Rpc {
     ReadFirewall,
     ReadHostFirewall,
     ReadLogProgress,
+    DeleteSavedFiles,
 }
 
 impl Rpc {
@@ -156,6 +157,7 @@ impl Rpc {
         Self::ReadFirewall,
         Self::ReadHostFirewall,
         Self::ReadLogProgress,
+        Self::DeleteSavedFiles,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -235,6 +237,7 @@ impl Rpc {
             Self::ReadFirewall => "ReadFirewall",
             Self::ReadHostFirewall => "ReadHostFirewall",
             Self::ReadLogProgress => "ReadLogProgress",
+            Self::DeleteSavedFiles => "DeleteSavedFiles",
         }
     }
 

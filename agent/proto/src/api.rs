@@ -68,6 +68,13 @@ impl UnusedDirectory {
         if successors.is_empty() {
             return unused;
         }
+        if successors.contains(path) {
+            return format!(
+                "{unused}: another file system is mounted there, so {unit} starts without that data unless you have \
+                 copied it. Before this update, mount the new volume at another path, stop {unit}, and copy the data; \
+                 see docs/how-to/change-volumes.md"
+            );
+        }
         format!("{unused}; unless that is migrated, {unit} starts without it in {}", successors.join(" and "))
     }
 }

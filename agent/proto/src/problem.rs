@@ -100,6 +100,7 @@ problem_codes! {
     DrainBlocked = "drain-blocked", Error;
     InstancePending = "instance-pending", Error;
     InstanceFailed = "instance-failed", Error;
+    CheckIgnored = "check-ignored", Notice;
     InstanceUnready = "instance-unready", Error;
     InstanceUnknown = "instance-unknown", Error;
     InstanceDown = "instance-down", Error;
@@ -143,6 +144,8 @@ problem_codes! {
     BackupRetentionFailed = "backup-retention-failed", Notice;
     BackupTestFailed = "backup-test-failed", Error;
     BackupUntested = "backup-untested", Notice;
+    VolumeMissing = "volume-missing", Error;
+    VolumesInMemory = "volumes-in-memory", Notice;
     VolumeUnused = "volume-unused", Error;
     VolumeTooSmall = "volume-too-small", Error;
     VolumeUnreserved = "volume-unreserved", Error;
@@ -163,6 +166,8 @@ problem_codes! {
     HypervisorOutdated = "hypervisor-outdated", Notice;
     RunnerMissing = "runner-missing", Notice;
     BridgeMissing = "bridge-missing", Notice;
+    SavedFilesKept = "saved-files-kept", Notice;
+    SavedFilesFull = "saved-files-full", Error;
     SavedFilesTooLarge = "saved-files-too-large", Error;
     TaskStuck = "task-stuck", Error;
     TaskClockSkew = "task-clock-skew", Notice;

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use blixard_cluster::store::SEALED_FILES_SINCE;
 use blixard_core::state::BeginEpochError;
 use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
 use blixard_model::types::{Level, VmName};
@@ -56,7 +57,9 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     temporary.push(format!(".{}.unfinished", std::process::id()));
     let unfinished = NewFile::create(temporary.into()).map_err(failed)?;
     let mut out = &unfinished.file;
+    let mut lacks_saved_files = false;
     while let Some(piece) = pieces.message().await.map_err(CliError::Rpc)? {
+        lacks_saved_files |= piece.lacks_saved_files;
         out.write_all(&piece.bytes).map_err(failed)?;
     }
 
@@ -66,10 +69,17 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
 
+    let saved_files = if lacks_saved_files {
+        "It LACKS the saved files of VMs, because no server with the cluster secret responded to encrypt them."
+    } else if head.level >= SEALED_FILES_SINCE {
+        "Any saved files of VMs in it are encrypted with the cluster secret."
+    } else {
+        "Any saved files of VMs in it are unencrypted until all servers are upgraded."
+    };
     options.output.print_message(&format!(
         "{}: backup up to log entry {}, {bytes} bytes, verified\n\
          This is the cluster's state. It contains no volume; `blixard volume backup` backs those up.\n\
-         It contains the saved files of VMs unencrypted.",
+         {saved_files}",
         file.display(),
         head.position.index
     ))

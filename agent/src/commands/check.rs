@@ -15,7 +15,7 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 
 use crate::error::CliError;
-use crate::manifest_file::read_manifest;
+use crate::manifest_file::read_new_manifest;
 use crate::options::OutputFormat;
 use crate::output::width;
 use crate::output::wrap::fold;
@@ -73,7 +73,7 @@ pub fn check_config(file: &Path, output: OutputFormat) -> Result<ExitCode, CliEr
 }
 
 pub fn check_manifest(file: &Path, output: OutputFormat) -> Result<ExitCode, CliError> {
-    let (_, manifest) = read_manifest(file)?;
+    let (_, manifest) = read_new_manifest(file)?;
     for (vm, spec) in &manifest.vms {
         for (replica, runner) in spec.runners.iter().enumerate() {
             // The runners exist where the manifest is built, but may be absent elsewhere.

@@ -97,8 +97,8 @@ Examples:
     /// Back up the cluster state to a file
     ///
     /// The cluster keeps running during the backup. The file is verified before it is renamed to its final name.
-    /// The CA key in the backup cannot be decrypted without the cluster secret, so back that up as well. The saved
-    /// files of VMs are in it unencrypted. Volumes are not in it: `blixard volume backup` backs those up.
+    /// The CA key and the saved files of VMs in the backup cannot be decrypted without the cluster secret, so back that
+    /// up as well. Volumes are not in it: `blixard volume backup` backs those up.
     #[command(after_long_help = "\
 Examples:
   blixard cluster backup /var/backup/cluster-$(date +%F)")]

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use blixard_daemon::api::plan_from_backup;
+use blixard_model::manifest::Manifest;
 use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
@@ -12,7 +14,7 @@ use super::trial::test;
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::manifest_file::read_manifest;
+use crate::manifest_file::read_new_manifest;
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::plan::{section, write_err};
 use crate::output::stdout::print;
@@ -108,7 +110,7 @@ async fn roll_back(options: &WriteOptions, confirm: ConfirmOptions) -> CliResult
 }
 
 pub async fn apply(options: &WriteOptions, confirm: ConfirmOptions, file: &Path) -> CliResult {
-    let (json, _) = read_manifest(file)?;
+    let (json, _) = read_new_manifest(file)?;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ManifestRequest { json, from: requester() };
     if confirm
@@ -137,15 +139,14 @@ pub struct PlanArgs {
 }
 
 pub async fn plan(PlanArgs { file, rehearse, vm, options }: &PlanArgs) -> CliResult {
-    let (json, manifest) = read_manifest(file)?;
+    let (json, manifest) = read_new_manifest(file)?;
     // A misspelt name would pass, with nothing to rehearse.
     if let Some(name) = vm.iter().find(|name| !manifest.vms.contains_key(name)) {
         return Err(CliError::Undeclared(name.clone()));
     }
 
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ManifestRequest { json: json.clone(), from: requester() };
-    let reply = client.plan(request).await.map_err(CliError::Rpc)?.into_inner();
+    let reply = request_plan(&mut client, json.clone(), manifest).await?;
     if !options.output.json {
         let _ = print(&text::plan(&reply, current_style()))?;
     }
@@ -160,6 +161,31 @@ pub async fn plan(PlanArgs { file, rehearse, vm, options }: &PlanArgs) -> CliRes
         let _ = print(&format!("{document}\n"))?;
     }
     Ok(status)
+}
+
+/// Returns the cluster's plan for a manifest, which `json` encodes.
+///
+/// An agent of an earlier release rejects a manifest with newer fields, just when an upgrade most needs a plan. This
+/// process then computes the plan from a copy of the cluster's state.
+pub async fn request_plan(
+    client: &mut Client,
+    json: Vec<u8>,
+    manifest: Manifest,
+) -> Result<proto::PlanReply, CliError> {
+    let rejection = match client.plan(proto::ManifestRequest { json, from: requester() }).await {
+        Ok(reply) => return Ok(reply.into_inner()),
+        Err(status) if status.code() == tonic::Code::InvalidArgument => status,
+        Err(status) => return Err(CliError::Rpc(status)),
+    };
+
+    // Only an admin may read the state. For others, the rejection says more than the lack of that role.
+    let request = proto::BackupRequest { freshness: proto::Freshness::Linearizable.into() };
+    let mut pieces = client.backup(request).await.map_err(|_| CliError::Rpc(rejection))?.into_inner();
+    let mut backup = Vec::new();
+    while let Some(piece) = pieces.message().await.map_err(CliError::Rpc)? {
+        backup.extend(piece.bytes);
+    }
+    plan_from_backup(&backup, &manifest).map_err(CliError::Rpc)
 }
 
 async fn print_applied(client: &mut Client, output: OutputFormat, reply: &proto::ApplyReply) -> CliResult {

@@ -10,6 +10,7 @@ mod plan;
 pub mod request;
 mod reseed;
 mod restore;
+mod saved_files;
 mod set_aside;
 pub mod snapshot;
 mod standby;
@@ -23,6 +24,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::VolumeState;
 use clap::Subcommand;
 
+use crate::client::connect;
 use crate::client::lookup::volumes_at;
 use crate::error::{CliError, CliResult};
 use crate::options::{ReadOptions, WaitOnRequest, WriteOptions};
@@ -38,7 +40,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum VolumeCommand {
     /// List the volumes of VMs and their hosts
     ///
-    /// This is the same as `blixard vm volumes`.
+    /// A second table lists the saved files of guests, which the cluster stores. This is the same as
+    /// `blixard vm volumes`.
     #[command(visible_alias = "list")]
     #[command(after_long_help = "\
 Examples:
@@ -127,6 +130,14 @@ Examples:
 Examples:
   blixard volume delete-copy db-0.given-up-1 --on alpha")]
     DeleteCopy(set_aside::CopyArgs),
+    /// Delete the saved files of an instance that has been removed
+    ///
+    /// Saved files outlive their VM, and a VM that is declared again under the same name gets them back. `blixard volume
+    /// ls` lists them as kept. The deletion is permanent, and the command does not ask for confirmation.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume delete-saved-files web-0")]
+    DeleteSavedFiles(saved_files::DeleteSavedFilesArgs),
     /// Restore the volumes of a VM from a backup
     ///
     /// The backup is copied and verified first. The current volumes are then set aside and remain on disk. The VM must
@@ -215,6 +226,7 @@ impl VolumeCommand {
             | Self::AcceptCopy(_)
             | Self::RestoreCopy(_)
             | Self::DeleteCopy(_)
+            | Self::DeleteSavedFiles(_)
             | Self::Reseed(_)
             | Self::Snapshot(_)
             | Self::Snapshots(_)
@@ -237,6 +249,7 @@ pub async fn run(command: VolumeCommand) -> CliResult {
         VolumeCommand::AcceptCopy(args) => standby::accept_copy(&args).await,
         VolumeCommand::RestoreCopy(args) => set_aside::restore(&args).await,
         VolumeCommand::DeleteCopy(args) => set_aside::delete(&args).await,
+        VolumeCommand::DeleteSavedFiles(args) => saved_files::delete(&args).await,
         VolumeCommand::Restore(args) => restore::restore(&args).await,
         VolumeCommand::Reseed(args) => reseed::reseed(&args).await,
         VolumeCommand::Snapshot(args) => snapshot::take(&args).await,
@@ -249,8 +262,10 @@ pub async fn run(command: VolumeCommand) -> CliResult {
 }
 
 pub async fn list(options: &ReadOptions) -> CliResult {
-    let volumes = volumes_at(options.path(), options.freshness()).await?;
-    print(&if options.output.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ListVolumesRequest { freshness: options.freshness().into() };
+    let reply = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner();
+    print(&if options.output.json { json::volumes(reply) } else { text::volumes(&reply, current_style()) })
 }
 
 /// Returns the cluster's volumes, except abandoned ones and other copies.

@@ -83,6 +83,8 @@ impl CliError {
             Self::Fit(FitError::Short(_)) => ErrorCode::ResourceExhausted,
             Self::AmbiguousInstance { .. }
             | Self::DuplicateLabel { .. }
+            | Self::DiskNotStated { .. }
+            | Self::UnflushedDrive { .. }
             | Self::CopySides { .. }
             | Self::LimitedAdmin
             | Self::Undeclared(_)

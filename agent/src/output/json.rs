@@ -408,7 +408,7 @@ impl From<proto::Held> for PendingManifest {
 }
 
 /// Renders the volumes of all nodes.
-pub fn volumes(volumes: Vec<proto::Volumes>) -> String {
+pub fn volumes(reply: proto::ListVolumesReply) -> String {
     let set_aside =
         |copy: proto::SetAsideCopy| json!({ "at": copy.at, "reason": copy.reason, "unclean": copy.unclean });
     let of = |volumes: proto::Volumes| {
@@ -422,8 +422,11 @@ pub fn volumes(volumes: Vec<proto::Volumes>) -> String {
             "setAside": volumes.set_aside.map(set_aside),
         })
     };
-    let volumes: Vec<_> = volumes.into_iter().map(of).collect();
-    line_of(&json!({ "volumes": volumes }))
+    let volumes: Vec<_> = reply.volumes.into_iter().map(of).collect();
+    let saved_files = reply.saved_files.into_iter().map(|proto::SavedArchive { instance, state, bytes }| {
+        json!({ "instance": instance, "state": state, "bytes": bytes })
+    });
+    line_of(&json!({ "volumes": volumes, "savedFiles": saved_files.collect::<Vec<_>>() }))
 }
 
 /// Renders instances as in the status.
@@ -454,6 +457,8 @@ struct Explained {
     floating_addresses: Vec<String>,
     /// Whether the instance can migrate live, and why not; null unless it is running.
     live_migration: Option<String>,
+    /// Its readiness check, and whether that is only advisory.
+    readiness: Option<String>,
     /// Whether an update can be rehearsed, and why not; null except for a VM's first instance.
     rehearsal: Option<String>,
     /// What the confinement of its running hypervisor leaves open, and why.
@@ -472,6 +477,7 @@ pub fn explained(reply: proto::ExplainReply) -> String {
         when_lost: some(explained.failover),
         floating_addresses: explained.floating,
         live_migration: some(explained.migration),
+        readiness: some(explained.readiness),
         rehearsal: some(explained.rehearsal),
         exposures: explained.exposures,
         rules: some(explained.rules),
@@ -495,6 +501,7 @@ pub fn plan(reply: proto::PlanReply) -> serde_json::Value {
         "unchanged": reply.unchanged,
         "settings": reply.settings,
         "unknown": reply.unknown,
+        "warnings": reply.warnings,
         "unusedDirectories": unused.collect::<Vec<_>>(),
     })
 }

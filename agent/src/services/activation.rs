@@ -1,4 +1,4 @@
-//! Prints a warning during activation if the new system's manifest will not be applied.
+//! Prints a warning during activation if the new system's manifest will not be applied, or costs a VM a protection.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,10 +10,11 @@ use blixard_proto::api as proto;
 use clap::Args;
 
 use crate::client::connect;
+use crate::commands::manifest::request_plan;
 use crate::error::CliResult;
 use crate::manifest_file::read_manifest;
 
-/// Maximum time by which this check may delay activation.
+/// Maximum time by which each check may delay activation.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const BOOT_DEFAULT_MANIFEST: &str = "/nix/var/nix/profiles/system/etc/blixard/manifest.json";
 
@@ -24,8 +25,8 @@ pub struct ActivationArgs {
     config: PathBuf,
 }
 
-/// Warns if the new manifest will stay pending. Prints nothing if that cannot be determined, and never fails the
-/// activation.
+/// Warns if the new manifest will stay pending, or else prints the warnings of its plan. Prints nothing if that cannot be
+/// determined, and never fails the activation.
 pub async fn run(args: &ActivationArgs) -> CliResult {
     let Ok(config) = Config::load(&args.config) else { return Ok(ExitCode::SUCCESS) };
     if let Some(manifest) = &config.manifest
@@ -35,8 +36,18 @@ pub async fn run(args: &ActivationArgs) -> CliResult {
     }
     if let Ok(Some(warning)) = tokio::time::timeout(CHECK_TIMEOUT, pending_warning(&config)).await {
         eprintln!("blixard: {warning}");
+    } else if let Ok(Some(warnings)) = tokio::time::timeout(CHECK_TIMEOUT, plan_warnings(&config)).await {
+        for warning in warnings {
+            eprintln!("blixard: {warning}");
+        }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn plan_warnings(config: &Config) -> Option<Vec<String>> {
+    let (json, manifest) = read_manifest(&Amendments::of_host().declared(&config.manifest.as_ref()?.path)).ok()?;
+    let mut client = connect(&config.node.run_dir.join("api.sock")).await.ok()?;
+    Some(request_plan(&mut client, json, manifest).await.ok()?.warnings)
 }
 
 /// Removes an amendment that the new system has superseded. Returns a warning about one that remains.

@@ -219,6 +219,7 @@ fn report(instance: &Instance) -> Option<VmReport> {
         ends: 0,
         last_exit: None,
         mobility: None,
+        finding: None,
     })
 }
 

@@ -114,7 +114,17 @@ pub fn samples() -> Vec<Entry> {
     let report = |phase| {
         let instance = instance();
         let message = "so".to_owned();
-        VmReport { instance, generation, phase, restarts: 1, message, ends: 0, last_exit: None, mobility: None }
+        VmReport {
+            instance,
+            generation,
+            phase,
+            restarts: 1,
+            message,
+            ends: 0,
+            last_exit: None,
+            mobility: None,
+            finding: None,
+        }
     };
     let task = TaskId(1);
     let commands = [

@@ -74,7 +74,7 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
         output.starts_with(&format!("{file}: backup up to log entry ")) && output.contains("bytes, verified"),
         "{output}"
     );
-    assert!(output.contains("no volume") && output.contains("unencrypted"), "{output}");
+    assert!(output.contains("no volume") && output.contains("are encrypted"), "{output}");
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
     let taken = fixture.fails(&["backup", &file]);

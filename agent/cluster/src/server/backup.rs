@@ -9,7 +9,8 @@ use blixard_sys::background;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Handle, Input, ProposeError, Server, now};
-use crate::store::{BackupHeader, CheckpointReader, write_backup};
+use crate::pki::ClusterSecret;
+use crate::store::{BackupHeader, CheckpointReader, SEALED_FILES_SINCE, write_backup};
 
 /// Maximum number of chunks read ahead of the consumer.
 const READ_AHEAD_CHUNKS: usize = 2;
@@ -28,15 +29,18 @@ pub type BackupChunks = mpsc::Receiver<Result<Vec<u8>, String>>;
 
 impl Handle {
     /// Streams a backup of everything this node has applied. The store is read only as fast as the caller consumes.
+    /// The backup has the saved files only if there is a `secret` to seal them with.
     ///
     /// # Errors
     /// `Stopped`, also if the cluster is not bootstrapped yet; `Busy`.
-    pub async fn backup(&self) -> Result<BackupChunks, ProposeError> {
+    pub async fn backup(&self, secret: Option<ClusterSecret>) -> Result<BackupChunks, ProposeError> {
         let checkpoint = tokio::time::timeout(CHECKPOINT_TIMEOUT, self.request(Input::Checkpoint));
         let reader = checkpoint.await.map_err(|_| ProposeError::Busy)??;
         let about = self.read(|state, status| {
             let by: NodeName = state.nodes().get(&status.node)?.name.clone();
-            Some(BackupHeader { level: state.level()?, position: reader.checkpoint().position, taken_at: now(), by })
+            let level =
+                if state.saved_files().is_empty() { state.level()? } else { state.level()?.max(SEALED_FILES_SINCE) };
+            Some(BackupHeader { level, position: reader.checkpoint().position, taken_at: now(), by })
         });
         let head = about?.ok_or(ProposeError::Stopped)?;
         let (out, pieces) = mpsc::channel(READ_AHEAD_CHUNKS);
@@ -46,7 +50,7 @@ impl Handle {
                 // The consumer has disconnected.
                 Err(_) => ControlFlow::Break(()),
             };
-            if let Err(error) = write_backup(&reader, &head, put) {
+            if let Err(error) = write_backup(&reader, &head, secret.as_ref(), put) {
                 let _ = out.blocking_send(Err(blixard_sys::error_chain(&error)));
             }
         };

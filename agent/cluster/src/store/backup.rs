@@ -2,6 +2,10 @@
 //!
 //! The file starts with [`MAGIC`] and the format version. Records follow: the header, the chunks in snapshot encoding,
 //! and finally a SHA-256 over the preceding records. The last chunk contains the total number of rows.
+//!
+//! The rows of saved files are sealed with the cluster secret, which a restore needs anyway. The header then states at
+//! least [`SEALED_FILES_SINCE`]; an earlier level means a released agent's rows, which are in clear. A host without the
+//! secret writes such a row with an empty value.
 
 use std::io::{self, Read};
 use std::ops::ControlFlow;
@@ -15,10 +19,15 @@ use serde::{Deserialize, Serialize};
 use super::record::{self, RecordHeader};
 use super::snapshot::{CheckpointReader, Chunk};
 use super::{FORMAT, StoreError};
+use crate::pki::{ClusterSecret, SecretError, Secrets};
 
 const MAGIC: &[u8] = b"blixard backup\n";
 /// Size of the rows in one chunk.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The level of an agent that can open the saved files in a backup.
+pub const SEALED_FILES_SINCE: Level = Level(12);
+/// The purpose string from which the key of the saved files is derived.
+const FILES_PURPOSE: &str = "the saved files in the backup";
 
 /// Metadata at the start of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -52,13 +61,15 @@ pub enum BackupError {
     Newer { offset: u64 },
 }
 
-/// Encodes a backup of the rows in `reader` and passes it to `put` in chunks, until `put` returns `Break`.
+/// Encodes a backup of the rows in `reader` and passes it to `put` in chunks, until `put` returns `Break`. Without a
+/// `secret`, the backup lacks the saved files.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn write(
     reader: &CheckpointReader,
     head: &BackupHeader,
+    secret: Option<&ClusterSecret>,
     mut put: impl FnMut(Vec<u8>) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
     let mut digest = Digest::default();
@@ -70,10 +81,11 @@ pub fn write(
     if put(begin).is_break() {
         return Ok(());
     }
+    let secret = secret.filter(|_| head.level >= SEALED_FILES_SINCE);
     let mut after = Vec::new();
     loop {
         let (chunk, next) = reader.chunk(&after, CHUNK_BYTES)?;
-        if put(record(&chunk)).is_break() {
+        if put(record(&with_sealed_files(chunk, secret))).is_break() {
             return Ok(());
         }
         match next {
@@ -83,6 +95,36 @@ pub fn write(
     }
     let _ = put(framed(&encoded(&digest.end())));
     Ok(())
+}
+
+/// Returns a chunk in which no saved file is in clear.
+fn with_sealed_files(chunk: Vec<u8>, secret: Option<&ClusterSecret>) -> Vec<u8> {
+    let is_files = |table: u8| Table::ALL[usize::from(table)] == Table::Files;
+    let Chunk { rows, total } = Chunk::read(&chunk).expect("this agent has encoded the chunk");
+    if !rows.iter().any(|(table, ..)| is_files(*table)) {
+        return chunk;
+    }
+
+    let sealed = rows.into_iter().map(|(table, key, value)| match secret {
+        _ if !is_files(table) => (table, key, value.to_vec()),
+        Some(secret) => (table, key, secret.seal(FILES_PURPOSE, value)),
+        None => (table, key, Vec::new()),
+    });
+    encoded(&(sealed.collect::<Vec<_>>(), total))
+}
+
+/// Returns the row of [`Table::Files`] that a backup with this `level` stores as `value`, or `None` if it lacks the row.
+///
+/// # Errors
+/// The row was sealed with none of `secrets`, or is corrupt.
+pub fn open_files(level: Level, value: &[u8], secrets: &Secrets) -> Result<Option<Vec<u8>>, SecretError> {
+    if value.is_empty() {
+        Ok(None)
+    } else if level < SEALED_FILES_SINCE {
+        Ok(Some(value.to_vec()))
+    } else {
+        secrets.open(FILES_PURPOSE, value).map(Some)
+    }
 }
 
 /// Reads an entire backup and returns its header. On failure, the rows already delivered must be discarded.

@@ -2,7 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use blixard_cluster::store::{BackupError, BackupHeader, read_backup, write_backup};
+use blixard_cluster::pki::Secrets;
+use blixard_cluster::store::{BackupError, BackupHeader, SEALED_FILES_SINCE, open_files, read_backup, write_backup};
 use blixard_model::types::{Level, Timestamp};
 
 use super::*;
@@ -24,7 +25,7 @@ fn backed_up() -> (Rows, Vec<Vec<u8>>) {
         chunks.push(piece);
         ControlFlow::Continue(())
     };
-    write_backup(&reader, &head(), put).unwrap();
+    write_backup(&reader, &head(), None, put).unwrap();
     (store.load().unwrap().rows, chunks)
 }
 
@@ -40,6 +41,40 @@ fn a_backup_round_trips() {
     let (rows, chunks) = backed_up();
     assert!(chunks.len() > 4, "the backup has several chunks");
     assert_eq!(read(&chunks.concat()).unwrap(), rows);
+}
+
+#[test]
+fn saved_files_are_sealed_or_left_out() {
+    let place = TestDir::new();
+    let mut store = place.create();
+    let saved = put(Table::Files, 7, 500);
+    let plain = saved.value.clone().unwrap().to_vec();
+    store.commit(&[put(Table::Vms, 1, 20), saved], &at(50), committed(50)).unwrap();
+    let reader = store.reader().unwrap().unwrap();
+    let [secrets, other] = [1, 2].map(|byte| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), [byte; 32]).unwrap();
+        Secrets::read(file.path(), None).unwrap()
+    });
+
+    let stored_value = |secret| {
+        let mut bytes = Vec::new();
+        let put = |piece| {
+            bytes.extend(piece);
+            ControlFlow::Continue(())
+        };
+        write_backup(&reader, &BackupHeader { level: SEALED_FILES_SINCE, ..head() }, secret, put).unwrap();
+        assert!(!bytes.windows(100).any(|window| window == &plain[200..300]));
+        let mut values = Vec::new();
+        read_backup(&bytes[..], |_| (), |(_, _, value)| values.push(value.to_vec())).unwrap();
+        assert_eq!(values.len(), 2);
+        values.pop().unwrap()
+    };
+    let sealed = stored_value(Some(secrets.current()));
+    assert_eq!(open_files(SEALED_FILES_SINCE, &sealed, &secrets).unwrap().as_ref(), Some(&plain));
+    assert!(open_files(SEALED_FILES_SINCE, &sealed, &other).is_err());
+    assert_eq!(open_files(SEALED_FILES_SINCE, &stored_value(None), &secrets).unwrap(), None);
+    assert_eq!(open_files(Level(11), &plain, &secrets).unwrap(), Some(plain), "a released agent's backup");
 }
 
 #[test]

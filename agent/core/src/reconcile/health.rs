@@ -18,12 +18,29 @@ pub fn readiness_checks(
 ) -> BTreeMap<InstanceId, (CheckTarget, Health)> {
     let check = |(id, placement, vm): (&InstanceId, &Placement, &ObservedVm)| {
         let is_unreported_run = vm.restarts > placement.restarts;
-        let health = if is_unreported_run { Health::Starting } else { placement.health() };
+        // A guest that counts as running despite its check has not passed it.
+        let is_ignored = placement.ignored_check_failure().is_some();
+        let health = if is_unreported_run || is_ignored { Health::Starting } else { placement.health() };
         let check = placement.unit.ready.clone()?;
         let timing = placement.unit.checks.ready;
-        Some((id.clone(), (CheckTarget { check, timing, run: vm.restarts }, health)))
+        let service_ports = if check.is_default() { state.service_ports(&id.vm) } else { None };
+        Some((id.clone(), (CheckTarget { check, timing, run: vm.restarts, service_ports }, health)))
     };
     running_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
+}
+
+/// Moves the running guests whose check is advisory from `unready` to `ignored_checks`, so that they count as guests
+/// without a check.
+pub fn ignore_advisory_checks(node: NodeId, state: &State, observed: &mut Observed) {
+    let running = running_here(node, state, observed).map(|(id, ..)| id);
+    let advisory: Vec<_> = running.filter(|id| state.instances()[*id].has_advisory_check()).cloned().collect();
+
+    observed.ignored_checks.clear();
+    for id in advisory {
+        if let Some(unready) = observed.unready.remove(&id) {
+            observed.ignored_checks.insert(id, unready.why);
+        }
+    }
 }
 
 /// Returns the liveness checks of the guests that run here.
@@ -32,7 +49,7 @@ pub fn liveness_checks(node: NodeId, state: &State, observed: &Observed) -> BTre
     let check = |(id, placement, vm): (&InstanceId, &Placement, &ObservedVm)| {
         let check = placement.unit.live.clone()?;
         let timing = placement.unit.checks.live;
-        Some((id.clone(), CheckTarget { check, timing, run: vm.restarts }))
+        Some((id.clone(), CheckTarget { check, timing, run: vm.restarts, service_ports: None }))
     };
     // A migration may throttle the guest until it appears hung.
     running_here(node, state, observed).filter(|(id, ..)| state.migration(id).is_none()).filter_map(check).collect()

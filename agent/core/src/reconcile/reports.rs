@@ -1,6 +1,8 @@
 //! What a node reports to the cluster about its instances and tasks.
 
-use blixard_model::command::{InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport};
+use blixard_model::command::{
+    CHECK_FINDINGS_SINCE, CheckFinding, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport,
+};
 use blixard_model::migration::{self, Mobility};
 use blixard_model::types::{Exit, InstanceId, Level, NodeId, TaskId};
 use blixard_model::unit::{DiskFault, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
@@ -50,6 +52,7 @@ impl Reporter<'_> {
         let has_new_status = report.phase != placement.phase
             || report.restarts != placement.restarts
             || report.message != placement.message
+            || report.finding != placement.finding
             || report.ends != placement.consecutive_exits;
         let has_new_exit =
             report.last_exit.is_some() && report.last_exit != self.state.instances().get(id)?.last_exit();
@@ -104,6 +107,31 @@ impl Reporter<'_> {
             ends: consecutive_exits,
             last_exit: exits::last(self.state, id, placement, self.observed, phase),
             mobility: self.mobility(id, phase),
+            finding: self.finding(id, placement, phase).map(Box::new),
+        }
+    }
+
+    /// Returns what `phase` does not say about a guest that fails the default check.
+    fn finding(&self, id: &InstanceId, placement: &Placement, phase: InstancePhase) -> Option<CheckFinding> {
+        // A stopping instance keeps its last phase, so it must keep the finding that qualifies that phase.
+        if placement.stopping {
+            return placement.finding.as_deref().cloned();
+        }
+        let is_running = phase_of(placement, self.observed.vms.get(id), false) == InstancePhase::Running;
+        if !is_running || self.state.level() < Some(CHECK_FINDINGS_SINCE) {
+            return None;
+        }
+
+        match phase {
+            InstancePhase::Running => {
+                let why = self.observed.ignored_checks.get(id)?;
+                Some(CheckFinding::Ignored(why.chars().take(MAX_MESSAGE_CHARS).collect()))
+            }
+            InstancePhase::Starting | InstancePhase::Unready => {
+                let has_served = placement.finding.as_deref() == Some(&CheckFinding::StillServes);
+                self.observed.unready.get(id)?.serves.unwrap_or(has_served).then_some(CheckFinding::StillServes)
+            }
+            InstancePhase::Paused | InstancePhase::Ended(_) | InstancePhase::Stopped => None,
         }
     }
 

@@ -32,7 +32,8 @@ pub(super) fn checks<'a>(
     booting.filter_map(|(id, placement)| {
         let unit = &placement.unit;
         let timing = if unit.ready.is_some() { unit.checks.ready } else { unit.checks.live };
-        let target = CheckTarget { check: boot_check(unit)?.clone(), timing, run: observed.vms.get(id)?.restarts };
+        let check = boot_check(unit)?.clone();
+        let target = CheckTarget { check, timing, run: observed.vms.get(id)?.restarts, service_ports: None };
         Some((id.clone(), (target, Health::Starting)))
     })
 }

@@ -119,6 +119,7 @@ impl State {
             Command::CancelShutdown => Ok(self.cancel_shutdown()),
             Command::StepShutdown { began, step } => Ok(self.step_shutdown(*began, step, at)),
             Command::DecideFloating { address, decision } => self.decide_floating(*address, *decision, attempt),
+            Command::DeleteSavedFiles { instance } => self.delete_saved_files(instance),
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use blixard_model::command::CheckFinding;
 use blixard_model::health::Health;
-use blixard_model::manifest::services::{ServiceViolation, invalid};
+use blixard_model::manifest::services::{Protocol, ServiceViolation, invalid};
 use blixard_model::manifest::{InvalidField, Manifest, Service, Services};
 use blixard_model::network::PathFault;
 use blixard_model::refusal::Refusal;
@@ -12,7 +13,7 @@ use blixard_model::service::{Backends, Departure, Replica, ServiceDirectory, Ser
 use blixard_model::types::{AddressRange, InstanceId, NodeId, VmName};
 use blixard_model::unit::VmUnit;
 
-use super::{Instance, Placement, State};
+use super::{Instance, Placement, ReplicaPhase, State};
 
 /// The longest wait for open connections in a shutdown of the cluster, whose timeout the guests need to stop.
 const SHUTDOWN_LEAVE_SECONDS: u16 = 2;
@@ -21,6 +22,8 @@ const SHUTDOWN_LEAVE_SECONDS: u16 = 2;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Prospect {
     Ready,
+    /// It fails only the default check, and still answers.
+    Degraded,
     /// It was ready when its host became unreachable.
     Unknown,
     /// The state does not keep whether it was ready before.
@@ -146,8 +149,39 @@ impl State {
             Health::Ready | Health::Reconfiguring if self.is_alive(placement.node) => Some(Prospect::Ready),
             Health::Ready | Health::Reconfiguring => Some(Prospect::Unknown),
             Health::Paused | Health::WaitingForDisk => Some(Prospect::Paused),
+            Health::Starting | Health::Unready if self.still_serves(placement) => {
+                Some(if self.is_alive(placement.node) { Prospect::Degraded } else { Prospect::Unknown })
+            }
             Health::Starting | Health::Unready | Health::Exited(_) | Health::Stopped => None,
         }
+    }
+
+    /// Returns whether a replica that is not ready may stand in for a ready one.
+    ///
+    /// One that has yet to pass its update may not, because a rollback would discard what its clients have done.
+    fn still_serves(&self, placement: &Placement) -> bool {
+        if placement.finding.as_deref() != Some(&CheckFinding::StillServes) {
+            return false;
+        }
+        let id = &placement.unit.instance;
+        let has_passed_update = matches!(self.instances[id].replica_phase(), ReplicaPhase::Ready { .. });
+        has_passed_update || self.rollout(&id.vm).is_none_or(|rollout| placement.has_runner_of(&rollout.last_good))
+    }
+
+    /// Returns the replicas that get a service's connections while none is ready.
+    pub fn degraded_backends(&self, vm: &VmName, service: &Service) -> Backends {
+        self.backends_with(vm, service, |placement| self.prospect(placement) == Some(Prospect::Degraded))
+    }
+
+    /// Returns the TCP ports on which the guests of a VM serve published ports, or `None` if it has no service. A range
+    /// counts with its first port.
+    pub fn service_ports(&self, vm: &VmName) -> Option<Vec<u16>> {
+        let service = match &self.received_directory {
+            Some(received) => &received.services.by_vm.get(vm)?.settings,
+            None => self.services().get(vm)?,
+        };
+        let tcp = service.publish.iter().filter(|port| port.protocol == Protocol::Tcp);
+        Some(tcp.map(|port| port.guest_port.get()).collect())
     }
 
     /// Returns whether no known fault lies between `node` and a replica.

@@ -108,7 +108,7 @@ impl Table {
             Self::Users | Self::Traces => Level(6),
             Self::ManifestContents | Self::ManifestParts => blixard_model::command::MANIFEST_PARTS_SINCE,
             #[cfg(feature = "next-level")]
-            Self::Greetings => Level(12),
+            Self::Greetings => Level(13),
         }
     }
 

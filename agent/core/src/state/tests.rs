@@ -74,6 +74,7 @@ fn a_stale_report_changes_nothing() {
             ends: 0,
             last_exit: None,
             mobility: None,
+            finding: None,
         }],
         tasks: vec![],
     };
@@ -99,6 +100,7 @@ fn a_repeated_report_changes_no_row() {
         ends: 0,
         last_exit: None,
         mobility: None,
+        finding: None,
     };
     let command = Command::Report { node: NodeId(1), vms: vec![report], tasks: vec![] };
     fixture.propose(command.clone());

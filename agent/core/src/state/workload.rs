@@ -1,6 +1,7 @@
 //! Workload state: manifests, VMs, instances, placements, rollouts and tasks.
 
 pub(super) mod addresses;
+pub(super) mod default_check;
 mod equivalent_runners;
 pub(super) mod fencing;
 pub(super) mod health;
@@ -14,6 +15,7 @@ pub(super) mod placement;
 mod placements;
 mod restarts;
 pub(super) mod rollouts;
+mod root_volume;
 pub(super) mod runners;
 pub(super) mod scheduling;
 pub(super) mod tasks;

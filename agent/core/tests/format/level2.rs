@@ -29,6 +29,7 @@ fn log() -> Vec<Entry> {
             ends: 0,
             last_exit: None,
             mobility: None,
+            finding: None,
         };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };

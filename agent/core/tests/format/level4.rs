@@ -39,6 +39,7 @@ fn log() -> Vec<Entry> {
             ends,
             last_exit: None,
             mobility: None,
+            finding: None,
         };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };

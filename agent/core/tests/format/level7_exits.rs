@@ -21,8 +21,17 @@ fn log() -> Vec<Entry> {
     let report = |phase, restarts, cause| {
         let message = String::new();
         let last_exit = Some(Exit::Cause(cause));
-        let report =
-            VmReport { instance: web(), generation, phase, restarts, message, ends: 0, last_exit, mobility: None };
+        let report = VmReport {
+            instance: web(),
+            generation,
+            phase,
+            restarts,
+            message,
+            ends: 0,
+            last_exit,
+            mobility: None,
+            finding: None,
+        };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
     let start = [

@@ -2,6 +2,7 @@
 //!
 //! `golden/1.txt` was written by the first release. It has one entry of each kind and all rows of the resulting state.
 //! `golden/2.txt` to `golden/11.txt` have the same for the additions of each later level. All of them are released.
+//! `golden/12.txt` is that of the unreleased level.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +13,7 @@ use blixard_testkit::samples::{TERM, samples};
 
 mod level10;
 mod level11;
+mod level12;
 mod level2;
 mod level3;
 mod level4;

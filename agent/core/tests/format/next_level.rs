@@ -22,9 +22,9 @@ fn only_data_of_the_new_level_has_its_marker() {
     for (index, entry) in (1..).zip(samples().iter().take(6).chain(&new)) {
         state.apply(index, TERM, &Entry::decode(&entry.encode()).unwrap());
     }
-    assert_eq!(new.map(|entry| level_of_entry(&entry.encode())), [Level(12), Level(12)]);
+    assert_eq!(new.map(|entry| level_of_entry(&entry.encode())), [Level(13), Level(13)]);
     let rows = state.all_rows();
-    let is_marked = |value: &[u8]| value.starts_with(&[0x8c, 0]);
+    let is_marked = |value: &[u8]| value.starts_with(&[0x8d, 0]);
     let marked = rows.iter().filter(|row| row.value.as_deref().is_some_and(is_marked));
     assert_eq!(marked.map(|row| (row.table, &*row.key)).collect::<Vec<_>>(), [(Table::Vms, &b"new"[..])]);
     assert!(rows.iter().any(|row| row.table == Table::Greetings));

@@ -97,6 +97,7 @@ impl Cluster {
                     ends: 0,
                     last_exit: None,
                     mobility: None,
+                    finding: None,
                 };
                 reports.entry(placement.node).or_default().push(report);
             }

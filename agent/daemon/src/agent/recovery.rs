@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use blixard_cluster::pki::{self, Authority, AuthorityError, IdentityError, NodeKey, SecretError, Secrets};
 use blixard_cluster::server::{NodeError, directory_of, now};
-use blixard_cluster::store::{BackupError, BackupHeader, Store, StoreError, read_backup};
+use blixard_cluster::store::{BackupError, BackupHeader, Store, StoreError, open_files, read_backup};
 use blixard_cluster::wal::{Wal, WalError};
 use blixard_core::driver::{LogStore as _, Position, Recovered};
-use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader};
+use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader, Table};
 use blixard_host::volumes::{VolumeDir, VolumesError};
 use blixard_model::command::{Entry, NewNode};
 use blixard_model::format::Unreadable;
@@ -68,6 +68,8 @@ pub enum RecoveryError {
     Worker,
     #[error("cannot use the backup {path}")]
     Backup { path: PathBuf, source: BackupError },
+    #[error(transparent)]
+    SavedFiles(SecretError),
     #[error("cannot load the state from the backup {path}")]
     Rows { path: PathBuf, source: RowError },
     #[error(transparent)]
@@ -204,23 +206,34 @@ pub fn load_backup(file: &Path, config: Config, understands: Level) -> Result<Re
         return Err(RecoveryError::AlreadyInitialised { path: data.dir });
     }
 
-    let (head, state) = read_state(file, understands)?;
+    let (head, state) = read_state(file, understands, &secrets)?;
     let cluster = state.cluster().ok_or(RecoveryError::Begin(BeginEpochError::NoCluster))?;
     let authority = Authority::unseal(&cluster.sealed_ca_key, &secrets).map_err(RecoveryError::Issue)?;
     Ok(Restorable { config, data, head, state, authority })
 }
 
 /// Returns the header of a backup and the state in it. `understands` is the newest feature level of this agent.
-fn read_state(file: &Path, understands: Level) -> Result<(BackupHeader, State), RecoveryError> {
+fn read_state(file: &Path, understands: Level, secrets: &Secrets) -> Result<(BackupHeader, State), RecoveryError> {
     let mut loader = StateLoader::default();
     let mut level = Level(0);
-    let read = read_backup(open_backup(file)?, |head| level = head.level, |row| loader.extend([row]));
+    let mut files = Vec::new();
+    let take = |(table, key, value): (Table, &[u8], &[u8])| match table {
+        Table::Files => files.push((key.to_vec(), value.to_vec())),
+        _ => loader.extend([(table, key, value)]),
+    };
+    let read = read_backup(open_backup(file)?, |head| level = head.level, take);
 
     // The level is checked first, because it may be the reason why the rest of the backup is unreadable.
     if level > understands {
         return Err(RecoveryError::Unfit(NodeError::TooOld { level, understands }));
     }
     let head = read.map_err(|source| RecoveryError::Backup { path: file.to_owned(), source })?;
+
+    for (key, value) in files {
+        if let Some(value) = open_files(level, &value, secrets).map_err(RecoveryError::SavedFiles)? {
+            loader.extend([(Table::Files, &key[..], &value[..])]);
+        }
+    }
     let state = loader.finish().map_err(|source| RecoveryError::Rows { path: file.to_owned(), source })?;
     Ok((head, state))
 }

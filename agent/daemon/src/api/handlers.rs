@@ -21,6 +21,7 @@ pub(super) mod power_off;
 pub(super) mod prefetch;
 mod rehearsability;
 pub(super) mod runners;
+mod saved_files;
 pub(super) mod shutdown;
 pub(super) mod snapshots;
 pub(super) mod status;

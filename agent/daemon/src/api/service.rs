@@ -293,10 +293,13 @@ impl proto::api_server::Api for Service {
 
     async fn backup(&self, request: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
-        let chunks = self.handle()?.backup().await.map_err(|error| to_status(&error))?;
+        let secret = self.read(|state, _| self.backup_secret(state).cloned())?;
+        let lacks_saved_files = secret.is_none() && self.read(|state, _| !state.saved_files().is_empty())?;
+        let chunks = self.handle()?.backup(secret).await.map_err(|error| to_status(&error))?;
         self.record_action(audit::cluster_action(const { Rpc::Backup.audit_text() }));
-        let chunks = ReceiverStream::new(chunks)
-            .map(|chunk| chunk.map(|bytes| proto::BackupPiece { bytes }).map_err(Status::internal));
+        let chunks = ReceiverStream::new(chunks).map(move |chunk| {
+            chunk.map(|bytes| proto::BackupPiece { bytes, lacks_saved_files }).map_err(Status::internal)
+        });
         Ok(Response::new(Box::pin(chunks)))
     }
 
@@ -309,7 +312,17 @@ impl proto::api_server::Api for Service {
         let scope = VmScope::current();
         volumes.retain(|directory| scope.has_instance(&directory.instance));
         super::handlers::host_reports::describe_set_aside(&self.host_reports.borrow(), &mut volumes);
-        Ok(Response::new(proto::ListVolumesReply { volumes }))
+        let mut saved_files = self.read(|state, _| view::saved_files(state))?;
+        saved_files.retain(|archive| scope.has_instance(&archive.instance));
+        Ok(Response::new(proto::ListVolumesReply { volumes, saved_files }))
+    }
+
+    async fn delete_saved_files(
+        &self,
+        request: Request<proto::DeleteSavedFilesRequest>,
+    ) -> Result<Response<proto::DeleteSavedFilesReply>, Status> {
+        let index = self.delete_kept_files(parse(&request.into_inner().instance)?).await?;
+        Ok(Response::new(proto::DeleteSavedFilesReply { index }))
     }
 
     async fn transfer_leader(

@@ -24,6 +24,7 @@ pub mod manifests;
 pub mod migrations;
 mod networks;
 mod nodes;
+mod plan_warnings;
 pub mod plans;
 mod problems;
 pub mod provider_routes;
@@ -51,7 +52,7 @@ use nodes::node;
 use problems::problems;
 pub use problems::{lagging, port_fault};
 pub use tasks::tasks;
-pub use volumes::volumes;
+pub use volumes::{saved_files, volumes};
 
 /// Maximum nodes named in a pending reason, so that status does not grow as nodes × instances. `explain` lists all.
 const MAX_NAMED_NODES: usize = 10;

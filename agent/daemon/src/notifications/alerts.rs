@@ -123,6 +123,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::FirewallFlowsFull
         | Code::NoIpv4Route
         | Code::TunnelFragments
+        | Code::CheckIgnored
+        | Code::SavedFilesKept
         | Code::VolumesKept
         | Code::VolumeSizeMismatch => Class::Ignored,
         Code::FailoverWithoutHost
@@ -210,6 +212,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::BackupRetentionFailed
         | Code::BackupTestFailed
         | Code::BackupUntested
+        | Code::VolumeMissing
+        | Code::VolumesInMemory
         | Code::VolumeUnused
         | Code::VolumeTooSmall
         | Code::VolumeUnreserved
@@ -217,6 +221,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::VolumeConflict
         | Code::MoveStuck
         | Code::MigrationStuck
+        | Code::SavedFilesFull
         | Code::SavedFilesTooLarge
         | Code::TaskStuck
         | Code::TaskClockSkew

@@ -24,6 +24,8 @@ pub(super) struct Readiness {
     reported_at: Option<Instant>,
     /// Whether a check of this run is known to have passed.
     has_passed: bool,
+    /// Whether a check of this run has found the guest booted and broken.
+    has_been_broken: bool,
     /// When the current run of consecutive failures started, and its length.
     failing: Option<(Instant, u32)>,
     waiting: String,
@@ -32,8 +34,11 @@ pub(super) struct Readiness {
 
 /// Returns the readiness of a guest before its first check, from its last known phase.
 pub(super) fn initial(check: &HealthCheck, phase: InstancePhase) -> Option<Unready> {
-    (phase != InstancePhase::Running)
-        .then(|| Unready { why: waiting_for(check), was_ready: phase == InstancePhase::Unready })
+    (phase != InstancePhase::Running).then(|| Unready {
+        why: waiting_for(check),
+        was_ready: phase == InstancePhase::Unready,
+        serves: None,
+    })
 }
 
 fn waiting_for(check: &HealthCheck) -> String {
@@ -43,7 +48,13 @@ fn waiting_for(check: &HealthCheck) -> String {
 impl Readiness {
     pub fn new(check: &HealthCheck, timing: CheckTiming, unready: Option<Unready>) -> Self {
         let has_passed = unready.as_ref().is_none_or(|unready| unready.was_ready);
-        Self { unready, reported_at: None, has_passed, failing: None, waiting: waiting_for(check), timing }
+        let waiting = waiting_for(check);
+        Self { unready, reported_at: None, has_passed, has_been_broken: false, failing: None, waiting, timing }
+    }
+
+    /// Returns whether the guest has finished starting, or has had much longer than a start takes.
+    pub fn is_past_start(&self, now: Instant) -> bool {
+        self.has_passed || self.has_been_broken || self.failing.is_some_and(|(since, _)| now - since >= SLOW_START)
     }
 
     /// Returns the phase from which [`initial`] restores this readiness.
@@ -77,7 +88,9 @@ impl Readiness {
         };
         // Until its start counts as slow, it is normal that a guest is unreachable.
         let is_booting = !was_ready && error.is_unreachable() && failing_for < SLOW_START;
-        let next = Unready { why: if is_booting { self.waiting.clone() } else { error.to_string() }, was_ready };
+        let why = if is_booting { self.waiting.clone() } else { error.to_string() };
+        let next = Unready { why, was_ready, serves: self.unready.as_ref().and_then(|unready| unready.serves) };
+        self.has_been_broken |= error.is_broken();
 
         let is_due = match &self.unready {
             None => match self.timing.threshold() {

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use blixard_model::types::{InstanceId, TaskId};
-use blixard_model::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
+use blixard_model::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase};
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use zbus::OwnedObjectPath;
@@ -156,8 +156,8 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
             }
         }
 
-        if let Some(why) = vm.installed.as_ref().and_then(|unit| switch::failed_switch(run_dir, unit)) {
-            observed.unready.insert(instance.clone(), Unready { why, was_ready: true });
+        if let Some(unready) = vm.installed.as_ref().and_then(|unit| switch::failed_switch(run_dir, unit)) {
+            observed.unready.insert(instance.clone(), unready);
         }
 
         if let Some(crash_loop) = read_crash_loop(run_dir, instance, vm.phase) {

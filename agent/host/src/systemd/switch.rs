@@ -4,13 +4,13 @@
 //! | --- | --- |
 //! | the switch succeeds | keeps running |
 //! | it is [not possible](crate::runner::live_update), the guest is unreachable, or the result unknown | restart |
-//! | it runs and fails | the instance is unready, so the update fails |
+//! | it runs and fails | the instance is unready, so the update fails, unless only units fail and the check is advisory |
 //! | it fails during a rollback | restart |
 
 use std::time::Duration;
 
 use blixard_model::types::{NodeEpoch, StorePath};
-use blixard_model::unit::VmUnit;
+use blixard_model::unit::{Unready, VmUnit};
 use serde::{Deserialize, Serialize};
 
 use super::{Systemd, UnitsError, file_error, vm_unit};
@@ -26,6 +26,8 @@ use crate::shell::quoted;
 const SWITCH_TIMEOUT: Duration = Duration::from_mins(10);
 /// The exit status of `switch-to-configuration` if the new system requires a reboot.
 const NEEDS_REBOOT: i32 = 100;
+/// Its exit status if the guest has the new system, but units have failed.
+const UNITS_FAILED: i32 = 4;
 
 /// Why an update requires a restart of the VM.
 #[derive(Debug, thiserror::Error)]
@@ -43,11 +45,17 @@ pub struct LastSwitch {
     from: StorePath,
     to: StorePath,
     failure: Option<String>,
+    /// Whether the failure is only that of units, which the default check has then found too.
+    #[serde(default)]
+    has_failed_units: bool,
 }
 
 /// Returns why the switch to this unit's runner has failed, if it has.
-pub fn failed_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<String> {
-    last_switch(run_dir, vm).filter(|last| last.to == vm.runner)?.failure
+pub fn failed_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<Unready> {
+    let last = last_switch(run_dir, vm).filter(|last| last.to == vm.runner)?;
+    // Whether a guest with failed units still serves is for its check to find out.
+    let serves = if last.has_failed_units { None } else { Some(false) };
+    Some(Unready { why: last.failure?, was_ready: true, serves })
 }
 
 fn last_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<LastSwitch> {
@@ -100,7 +108,9 @@ impl<N: NixStore> Systemd<N> {
         let is_rollback = last.as_ref().is_some_and(|last| last.from == vm.runner);
 
         let access = network::guest_access(&self.run_dir, &vm.instance);
-        let failure = match exec::run(&access, &command, SWITCH_TIMEOUT, Connection::Dedicated).await {
+        let result = exec::run(&access, &command, SWITCH_TIMEOUT, Connection::Dedicated).await;
+        let has_failed_units = matches!(result, Err(ExecError::Failed { status: UNITS_FAILED, .. }));
+        let failure = match result {
             Ok(()) => None,
             Err(error) if has_failed(&error) && !is_rollback => {
                 tracing::warn!(instance = %vm.instance, %error, "live switch failed");
@@ -120,7 +130,7 @@ impl<N: NixStore> Systemd<N> {
             Some(last) if last.failure.is_some() => last.from,
             _ => before.runner.clone(),
         };
-        record.write(&LastSwitch { from, to: vm.runner.clone(), failure }).map_err(file_error(&name))
+        record.write(&LastSwitch { from, to: vm.runner.clone(), failure, has_failed_units }).map_err(file_error(&name))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The properties of each command: its feature level, and who may propose it.
 
 use super::{Command, ManifestOrigin};
-use crate::command::{MANIFEST_PARTS_SINCE, RULES_SINCE};
+use crate::command::{KEPT_FILES_SINCE, MANIFEST_PARTS_SINCE, RULES_SINCE};
 use crate::types::{Level, NodeId};
 use crate::{migration, network, replication};
 
@@ -80,10 +80,11 @@ impl Command {
             | Self::CancelShutdown
             | Self::StepShutdown { .. } => Level(8),
             Self::DecideFloating { .. } => network::SINCE,
+            Self::DeleteSavedFiles { .. } => KEPT_FILES_SINCE,
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
-            Self::UpgradeProbe { .. } => Level(12),
+            Self::UpgradeProbe { .. } => Level(13),
         }
     }
 

@@ -5,7 +5,10 @@ use serde::{Deserialize, Serialize};
 use crate::format;
 use crate::migration::Mobility;
 use crate::replication::Fate;
-use crate::types::{Exit, Generation, InstanceId, TaskId, Timestamp};
+use crate::types::{Exit, Generation, InstanceId, Level, TaskId, Timestamp};
+
+/// The feature level from which the default check has a [`CheckFinding`], and can be advisory.
+pub const CHECK_FINDINGS_SINCE: Level = Level(12);
 
 /// A directory on a node that contains volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -57,6 +60,28 @@ pub struct VmReport {
     /// Whether the runner can migrate, if it runs QEMU.
     #[serde(default, with = "format::since_7")]
     pub mobility: Option<Mobility>,
+    /// Boxed, because every placement has this field too, and few have a finding.
+    #[serde(default, with = "format::since_12")]
+    pub finding: Option<Box<CheckFinding>>,
+}
+
+/// What the phase of an instance does not say about a guest that fails the default check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum CheckFinding {
+    /// The guest counts as running, because the check is advisory. The text says why the check fails.
+    Ignored(String),
+    /// The guest is not ready, but it has booted, and its service answers.
+    StillServes,
+}
+
+impl CheckFinding {
+    /// Returns why an advisory check fails.
+    pub fn ignored_failure(&self) -> Option<&str> {
+        match self {
+            Self::Ignored(why) => Some(why),
+            Self::StillServes => None,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

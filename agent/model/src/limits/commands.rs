@@ -93,6 +93,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::PlaceTask { .. }
         | Command::SetVmRunning { .. }
         | Command::RemoveVm { .. }
+        | Command::DeleteSavedFiles { .. }
         | Command::RaiseLevel { .. }
         | Command::CheckState
         | Command::StateHash { .. }
@@ -141,7 +142,9 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
 fn check_report(vms: &[VmReport], tasks: &[TaskReport]) -> Result<(), Excess> {
     REPORTED.check("the reported instances", vms.len())?;
     REPORTED.check("the reported tasks", tasks.len())?;
-    let mut messages = vms.iter().map(|vm| &vm.message).chain(tasks.iter().map(|task| &task.message));
+    let findings = vms.iter().filter_map(|vm| vm.finding.as_deref()?.ignored_failure());
+    let of_vms = vms.iter().map(|vm| vm.message.as_str()).chain(findings);
+    let mut messages = of_vms.chain(tasks.iter().map(|task| task.message.as_str()));
     messages.try_for_each(|message| MESSAGE.check("a reported message", message.len()))
 }
 

@@ -66,6 +66,7 @@ pub enum VmDifference {
     PlacementRules,
     DiskLimits,
     Router([bool; 2]),
+    RootVolume([bool; 2]),
 }
 
 impl VmDifference {
@@ -173,6 +174,8 @@ impl fmt::Display for VmDifference {
             Self::PlacementRules => f.write_str("new placement rules"),
             Self::DiskLimits => f.write_str("new disk limits"),
             Self::Router([before, after]) => write!(f, "router {before} → {after}"),
+            Self::RootVolume([_, true]) => f.write_str("gets a root volume"),
+            Self::RootVolume([_, false]) => f.write_str("loses its root volume"),
         }
     }
 }

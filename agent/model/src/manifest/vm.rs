@@ -123,9 +123,16 @@ pub struct VmSpec {
     /// Whether the guest may send from other addresses on a LAN, answer DHCP, and send router advertisements.
     #[serde(default, with = "format::since_9")]
     pub router: bool,
+    /// Whether the guest's root file system is one of its volumes.
+    #[serde(default, with = "format::since_12", skip_serializing_if = "format::is_default_in_json")]
+    pub root_volume: bool,
+    /// Whether the guest relies on its host's login or on the default check. Its only effect is that the manifest waits
+    /// for hosts that know the login's port, and that do not take a guest offline for a check that is new to it.
+    #[serde(default, with = "format::since_12", skip_serializing_if = "format::is_default_in_json")]
+    pub guest_module: bool,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
-    #[serde(default, with = "format::since_12")]
+    #[serde(default, with = "format::since_13")]
     pub motto: Option<String>,
 }
 
@@ -182,6 +189,8 @@ impl VmSpec {
             placement: None,
             disk_limits: DiskLimits::default(),
             router: false,
+            root_volume: false,
+            guest_module: false,
             #[cfg(feature = "next-level")]
             motto: None,
         }
@@ -233,6 +242,11 @@ impl VmSpec {
     /// Returns whether the guest may keep data: on volumes, on shared storage, or in a host's directory or device.
     pub fn has_data(&self) -> bool {
         self.disk_mib > 0 || Need::mount_point(&self.needs).is_some() || !self.uses.is_empty()
+    }
+
+    /// Returns whether the readiness check is the guest module's.
+    pub fn has_default_check(&self) -> bool {
+        self.ready.as_ref().is_some_and(HealthCheck::is_default)
     }
 
     pub fn constraints(&self) -> Constraints {
@@ -292,6 +306,7 @@ impl VmSpec {
             || self.ready != after.ready
             || self.live != after.live
             || self.checks != after.checks
+            || self.guest_module != after.guest_module
         {
             differences.push(VmDifference::Supervision);
         }
@@ -332,6 +347,7 @@ impl VmSpec {
             differences.push(VmDifference::DiskLimits);
         }
         differences.extend(changed(self.router, after.router).map(VmDifference::Router));
+        differences.extend(changed(self.root_volume, after.root_volume).map(VmDifference::RootVolume));
         differences
     }
 

@@ -31,6 +31,11 @@ pub enum CheckMethod {
 }
 
 impl HealthCheck {
+    /// Returns whether this is the default check of the guest module, which examines all of the guest's units.
+    pub fn is_default(&self) -> bool {
+        matches!(&self.method, CheckMethod::Exec(command) if command == "blixard-ready")
+    }
+
     /// Returns the check for a replica: the IP address is offset by the replica's index.
     #[must_use]
     pub fn for_replica(&self, replica: u16) -> Self {

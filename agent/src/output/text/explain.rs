@@ -60,10 +60,10 @@ fn overview(instance: &proto::Instance, style: Style) -> String {
     text
 }
 
-/// Describes how an instance fails over, migrates and is rehearsed, and the outcome of its last migration.
+/// Describes how an instance is checked, fails over, migrates and is rehearsed, and the outcome of its last migration.
 fn mobility(explained: &proto::Explained, instance: &proto::Instance) -> String {
     let mut text = String::new();
-    for line in [&explained.failover, &explained.migration, &explained.rehearsal] {
+    for line in [&explained.readiness, &explained.failover, &explained.migration, &explained.rehearsal] {
         if !line.is_empty() {
             let _ = writeln!(text, "  {}", escape(line));
         }

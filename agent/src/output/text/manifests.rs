@@ -29,6 +29,9 @@ pub fn plan(reply: &proto::PlanReply, style: Style) -> String {
     for what in &reply.unknown {
         let _ = writeln!(text, "{}", proto::unknown_line(what));
     }
+    for warning in &reply.warnings {
+        let _ = writeln!(text, "warning: {warning}");
+    }
     for directory in &reply.unused_directories {
         let _ = writeln!(text, "warning: {}", blixard_model::untrusted::escape(&directory.line()));
     }

@@ -7,7 +7,25 @@ use super::{Style, or_dash};
 use crate::output::table::{Cell, Colour, render};
 use crate::output::volumes::set_aside;
 
-pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
+pub fn volumes(reply: &proto::ListVolumesReply, style: Style) -> String {
+    let directories = directories(&reply.volumes, style);
+    if reply.saved_files.is_empty() {
+        return directories;
+    }
+    format!("{directories}\n{}", saved_files(&reply.saved_files, style))
+}
+
+fn saved_files(archives: &[proto::SavedArchive], style: Style) -> String {
+    let row = |archive: &proto::SavedArchive| -> Vec<Cell> {
+        let colour = if archive.state == VolumeState::Used.to_string() { Colour::Good } else { Colour::Faint };
+        let size = blixard_sys::amounts::size(archive.bytes);
+        vec![archive.instance.as_str().into(), Cell::new(&archive.state, colour), size.into()]
+    };
+    let rows: Vec<Vec<Cell>> = archives.iter().map(row).collect();
+    render(&["SAVED FILES", "STATE", "SIZE"], &rows, style.coloured)
+}
+
+fn directories(volumes: &[proto::Volumes], style: Style) -> String {
     let row = |volumes: &proto::Volumes| -> Vec<Cell> {
         let colour = if volumes.state() == Some(VolumeState::Used) { Colour::Good } else { Colour::Faint };
         let size = (volumes.size_mib > 0).then(|| blixard_sys::amounts::size(volumes.size_mib.saturating_mul(1 << 20)));

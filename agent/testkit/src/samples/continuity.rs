@@ -49,6 +49,7 @@ fn preparation() -> Vec<Command> {
         ends: 0,
         last_exit: None,
         mobility: Some(Mobility::NamedCpu),
+        finding: None,
     };
     let mut commands = vec![Command::RaiseLevel { level: CONTINUITY_SINCE }];
     commands.extend([2, 3].into_iter().flat_map(add_host));

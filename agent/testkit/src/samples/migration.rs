@@ -42,6 +42,7 @@ fn preparation() -> Vec<Command> {
         ends: 0,
         last_exit: None,
         mobility: Some(mobility),
+        finding: None,
     };
     let vms = vec![running(0, Mobility::NamedCpu), running(1, Mobility::HostCpu)];
     vec![

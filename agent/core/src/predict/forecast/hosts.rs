@@ -41,6 +41,7 @@ fn unit_report(state: &State, mobility: &BTreeMap<StorePath, Mobility>, id: &Ins
         ends: 0,
         last_exit: None,
         mobility: mobility.get(&placement.unit.runner).copied(),
+        finding: None,
     })
 }
 

@@ -21,7 +21,7 @@ pub(crate) fn decide(
     let state = search.state;
     let instance = state.instances().get(id).filter(|one| one.volumes().exist && one.incoming_copy().is_none())?;
     let primary = state.volumes_on(id)?;
-    let declared = state.declaring_vm(id)?.spec;
+    let declared = state.volume_spec(id)?;
     search.examined += state.scheduling_surcharge(&id.vm);
     if state.migrates_to_standby(id) {
         return None;

@@ -92,7 +92,7 @@ pub fn awaited_copies(state: &State, node: NodeId) -> impl Iterator<Item = &Inst
 fn candidate(search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
     let state = search.state;
     let primary = state.volumes_on(id).filter(|primary| state.is_alive(*primary) && is_unfit(search, id))?;
-    let spec = state.declaring_vm(id)?.spec;
+    let spec = state.volume_spec(id)?;
     let node = search.standby_candidate(id, &spec, primary)?;
     // A candidate may lack the runner or a device too. That is an improvement only over losing the copy.
     let mut request = Request::of(state, id, &state.next_spec(id)?);

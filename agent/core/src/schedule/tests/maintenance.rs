@@ -65,6 +65,7 @@ fn report_exit(fixture: &mut Fixture, instance: &str, exit: Exit) {
         ends: 0,
         last_exit,
         mobility: None,
+        finding: None,
     };
     fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
 }

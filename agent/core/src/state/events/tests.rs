@@ -94,6 +94,7 @@ fn restarted(fixture: &mut Fixture, restarts: u32) {
             ends: 0,
             last_exit: None,
             mobility: None,
+            finding: None,
         };
         fixture.propose(Command::Report { node, vms: vec![report], tasks: vec![] });
     }

@@ -1,4 +1,4 @@
-use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep};
+use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep, VmReport};
 use blixard_model::manifest::VmSpec;
 use blixard_model::network::{Endpoint, Tunnel};
 use blixard_model::types::{Availability, Failover, LeaseTerms, Term, Timestamp, TunnelKey};
@@ -79,6 +79,53 @@ fn a_replica_leaves_when_it_is_unready_or_its_host_is_unreachable() {
     fixture.report("web-1", InstancePhase::Unready);
     fixture.decide(Command::SetNodeAlive { node: NodeId(fixture.node_of("web-2").unwrap()), alive: false });
     assert_eq!(ready(&fixture), [0]);
+}
+
+/// Reports a replica as unready, with a service that still answers.
+fn degrade(fixture: &mut Fixture, instance: &str) {
+    let placement = fixture.placement(instance).unwrap();
+    let report = VmReport {
+        instance: id(instance),
+        generation: placement.unit.generation,
+        phase: InstancePhase::Unready,
+        restarts: 0,
+        message: "exporter.service failed".to_owned(),
+        ends: 0,
+        last_exit: None,
+        mobility: None,
+        finding: Some(Box::new(CheckFinding::StillServes)),
+    };
+    fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: Vec::new() });
+}
+
+#[test]
+fn a_replica_that_still_answers_is_used_only_while_none_is_ready_and_until_it_leaves() {
+    let mut fixture = running(json!({ "web": service() }));
+    assert_eq!(assigned(&fixture, 1).service_ports(&id("web-0").vm), Some(vec![80]));
+    assert_eq!(assigned(&fixture, 1).service_ports(&id("api-0").vm), None);
+    fixture.report("web-1", InstancePhase::Unready);
+    degrade(&mut fixture, "web-2");
+    assert_eq!(ready(&fixture), [0]);
+    degrade(&mut fixture, "web-0");
+    assert_eq!(ready(&fixture), [0, 2]);
+    offer(&mut fixture, vm("web", 2), json!({ "web": service() }));
+    assert_eq!(ready(&fixture), [0]);
+}
+
+#[test]
+fn a_replica_that_still_answers_is_not_used_with_a_release_that_has_not_passed() {
+    let mut fixture = running(json!({ "web": service() }));
+    for name in ["web-0", "web-1", "web-2"] {
+        degrade(&mut fixture, name);
+    }
+    offer(&mut fixture, vm("next", 3), json!({ "web": service() }));
+    degrade(&mut fixture, "web-0");
+    assert_eq!(ready(&fixture), [1, 2]);
+
+    fixture.settle();
+    assert!(fixture.placement("web-0").unwrap().has_runner_of(&vm("web", 3)), "the update is rolled back");
+    degrade(&mut fixture, "web-0");
+    assert_eq!(ready(&fixture), [0, 1, 2]);
 }
 
 #[test]

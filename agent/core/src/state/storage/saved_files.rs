@@ -1,8 +1,9 @@
-//! Small files that guests save, such as certificates and host keys. They follow an instance to its next host.
+//! Small files that guests save, such as certificates and host keys. They follow an instance to its next host,
+//! and outlive it until a user deletes them.
 
 use std::collections::BTreeMap;
 
-use blixard_model::command::{MAX_SAVED_BYTES, Reply, SavedFiles};
+use blixard_model::command::{KEPT_FILES_SINCE, MAX_KEPT_FILES, MAX_SAVED_BYTES, Reply, SavedFiles};
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{InstanceId, NodeId};
 
@@ -39,7 +40,34 @@ impl State {
         Ok(Reply::Done)
     }
 
-    pub(in crate::state) fn forget_files(&mut self, id: &InstanceId) {
+    /// Returns the saved files of the instances that have been removed.
+    pub fn kept_files(&self) -> impl Iterator<Item = (&InstanceId, &SavedFiles)> {
+        self.saved_files.iter().filter(|(id, _)| !self.instances.contains_key(*id))
+    }
+
+    /// Returns whether the files of the next instance that is removed would be deleted with it.
+    pub fn keeps_too_many_files(&self) -> bool {
+        self.saved_files.len() >= MAX_KEPT_FILES && self.kept_files().nth(MAX_KEPT_FILES - 1).is_some()
+    }
+
+    /// Keeps the files of an instance that is about to be removed, if there are any and there is room for them.
+    pub(in crate::state) fn retain_files(&mut self, id: &InstanceId) {
+        let Some(saved) = self.saved_files.get(id) else { return };
+        if self.level() < Some(KEPT_FILES_SINCE) || saved.archive.is_empty() || self.keeps_too_many_files() {
+            self.forget_files(id);
+        }
+    }
+
+    /// Deletes the files of a removed instance at a user's request.
+    pub(in crate::state) fn delete_saved_files(&mut self, id: &InstanceId) -> Result<Reply, Refusal> {
+        if self.instances.contains_key(id) {
+            return Err(Refusal::VmExists { vm: id.vm.clone() });
+        }
+        self.forget_files(id);
+        Ok(Reply::Done)
+    }
+
+    fn forget_files(&mut self, id: &InstanceId) {
         if self.saved_files.remove(id).is_some() {
             self.dirty.saved_files.insert(id.clone());
         }
@@ -54,7 +82,7 @@ mod tests {
     use crate::state::tests::{Fixture, vm};
 
     #[test]
-    fn a_guests_files_are_kept_until_its_vm_is_removed() {
+    fn a_guests_files_outlive_its_vm_until_they_are_deleted() {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("web", vm("web", 1))]);
         fixture.settle();
@@ -76,7 +104,31 @@ mod tests {
         assert_eq!([told(node), told(3 - node)].map(|state| state.saved_files().len()), [1, 0]);
         fixture.declare(&[]);
         assert_eq!(fixture.state.saved_files().len(), 1, "the instance may still be running");
+        let delete = Command::DeleteSavedFiles { instance: id.clone() };
+        assert!(fixture.propose(delete.clone()).refusal().is_some());
         fixture.report("web-0", InstancePhase::Stopped);
+        assert!(fixture.state.kept_files().eq([(&id, &kept)]));
+
+        let mut declared_again = fixture.clone();
+        declared_again.declare(&[("web", vm("web", 1))]);
+        assert_eq!(declared_again.state.kept_files().count(), 0);
+        assert_eq!(declared_again.state.saved_files().get(&id), Some(&kept));
+
+        assert_eq!(fixture.propose(delete), Reply::Done);
         assert_eq!(fixture.state.saved_files().len(), 0);
+    }
+
+    #[test]
+    fn the_number_of_kept_archives_is_bounded() {
+        let mut state = Fixture::of_nodes(1).state;
+        let saved = SavedFiles { number: 1, archive: vec![7], refused_bytes: 0 };
+        for number in 0..=MAX_KEPT_FILES {
+            assert_eq!(state.keeps_too_many_files(), number == MAX_KEPT_FILES);
+            let id: InstanceId = format!("gone-{number}").parse().unwrap();
+            state.instances.insert(id.clone(), crate::state::Instance::default());
+            state.saved_files.insert(id.clone(), saved.clone());
+            state.drop_if_removed(&id);
+        }
+        assert_eq!(state.kept_files().count(), MAX_KEPT_FILES);
     }
 }

@@ -60,7 +60,7 @@ impl State {
 
     /// Returns the spec with which an instance would start, even if its VM is stopped.
     pub fn next_spec(&self, id: &InstanceId) -> Option<VmSpec> {
-        self.desired_spec(id).or_else(|| self.declaring_vm(id).map(|vm| vm.spec))
+        self.desired_spec(id).or_else(|| self.volume_spec(id))
     }
 
     /// Returns the attempt that begins at the log entry `index`. A recovered cluster uses indexes again, so the tag of
@@ -129,7 +129,7 @@ impl State {
 
     /// Returns the mode that the declaration requires of an instance's standby, and its reservation.
     pub fn standby_terms(&self, id: &InstanceId) -> Option<(CopyMode, Resources)> {
-        let spec = self.declaring_vm(id)?.spec;
+        let spec = self.volume_spec(id)?;
         Some((spec.volumes.copy_mode(), self.request(&spec)))
     }
 

@@ -65,7 +65,7 @@ impl State {
     /// Returns the node that holds this instance's volumes, if it has any yet.
     pub fn volumes_on(&self, id: &InstanceId) -> Option<NodeId> {
         let location = self.volume_location(id)?.node;
-        self.declaring_vm(id).filter(|vm| vm.spec.disk_mib > 0).map(|_| location)
+        self.volume_spec(id).filter(|spec| spec.disk_mib > 0).map(|_| location)
     }
 
     /// Returns the only node on which this instance can run, because of its volumes or because it is pinned.

@@ -222,6 +222,7 @@ impl Fixture {
             ends,
             last_exit: None,
             mobility: None,
+            finding: None,
         };
         let node = placement.node;
         assert_eq!(self.propose(Command::Report { node, vms: vec![report], tasks: vec![] }), Reply::Done);

@@ -79,6 +79,7 @@ fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
         ends: 0,
         last_exit: None,
         mobility: None,
+        finding: None,
     };
     let report = Command::Report { node: NodeId(2), vms: vec![gone], tasks: vec![] };
     assert_eq!(nodes(&mut fixture, None, report), [2], "also after it is gone");

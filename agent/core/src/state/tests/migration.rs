@@ -50,6 +50,7 @@ impl Fixture {
             ends: 0,
             last_exit: None,
             mobility: Some(mobility),
+            finding: None,
         };
         self.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
     }

@@ -20,6 +20,11 @@ impl Placement {
             InstancePhase::Stopped => Health::Stopped,
         }
     }
+
+    /// Returns why the guest fails a check that is advisory.
+    pub fn ignored_check_failure(&self) -> Option<&str> {
+        self.finding.as_deref()?.ignored_failure()
+    }
 }
 
 impl State {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::restarts::EarlierRestarts;
-use crate::state::{FencingRecord, Placement, ReplicaPhase, SchedulingRecord};
+use crate::state::{CheckRecord, FencingRecord, Placement, ReplicaPhase, SchedulingRecord};
 
 /// One replica of a VM, which may be in the process of removal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -63,6 +63,8 @@ pub(in crate::state) struct InstanceExtras {
     pub transit: Transit,
     #[serde(with = "format::since_8")]
     pub fencing: FencingRecord,
+    #[serde(with = "format::since_12")]
+    pub check_record: CheckRecord,
 }
 
 /// The feature level from which an instance's [`Transit`] is recorded.
@@ -184,6 +186,10 @@ impl Instance {
     /// Returns the instance's phase in its VM's rollout.
     pub fn replica_phase(&self) -> ReplicaPhase {
         self.extras.as_ref().map_or_default(|extras| extras.replica_phase)
+    }
+
+    pub fn check_record(&self) -> CheckRecord {
+        self.extras.as_ref().map_or_default(|extras| extras.check_record)
     }
 
     /// Returns how its last run ended, on whichever node. Known from feature level 7 on.

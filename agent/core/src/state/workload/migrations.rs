@@ -160,7 +160,7 @@ impl State {
 
         let stale = || refuse(id, MigrationRefusal::Stale);
         let placement = self.running_placement(id).ok_or_else(stale)?;
-        let spec = self.declaring_vm(id).ok_or_else(stale)?.spec;
+        let spec = self.volume_spec(id).ok_or_else(stale)?;
         let from = placement.node;
         let has_other_request = self.migration_request(id).is_some_and(|request| request.to != to);
         if placement.unit.generation != generation || from == to || has_other_request || self.migration(id).is_some() {

@@ -1,6 +1,6 @@
 //! The placement of one instance.
 
-use blixard_model::command::InstancePhase;
+use blixard_model::command::{CheckFinding, InstancePhase};
 use blixard_model::format;
 use blixard_model::manifest::{Constraints, VmSpec};
 use blixard_model::migration::Mobility;
@@ -60,6 +60,9 @@ pub struct Placement {
     /// The declared runner, if the guest cannot tell it from its own; see `state::workload::equivalent_runners`.
     #[serde(default, with = "format::since_9")]
     pub equivalent_runner: Option<StorePath>,
+    /// What the node has reported about a guest that fails the default check.
+    #[serde(default, with = "format::since_12")]
+    pub finding: Option<Box<CheckFinding>>,
 }
 
 impl Placement {

@@ -154,6 +154,7 @@ impl State {
             mobility: None,
             is_held: before.is_none() && self.has_start_order(&id.vm),
             equivalent_runner: None,
+            finding: None,
         };
 
         if self.level() >= Some(REPLACED_RUNNERS_SINCE)
@@ -323,6 +324,8 @@ impl State {
         if report.phase == InstancePhase::Stopped {
             if placement.stopping {
                 instance.update_extras(|extras| extras.last_exit = report.last_exit);
+                let record = self.record_after_pass(id, at);
+                self.update_instance(id, |extras| extras.check_record = record);
                 self.release_placement(
                     id,
                     report.last_exit.map_or(InstanceEvent::Stopped, InstanceEvent::StoppedAfter),
@@ -332,6 +335,7 @@ impl State {
         }
 
         let events = events_of_report(placement, report);
+        let was_passing = placement.passes_default_check();
         // A restart resets the phase's start time even if the phase is unchanged.
         if placement.phase != report.phase || (tracks_restarts && report.restarts > placement.restarts) {
             placement.phase_since = at;
@@ -348,6 +352,7 @@ impl State {
         if is_changed {
             self.dirty.instances.insert(id.clone());
         }
+        self.record_check_result(id, was_passing, at);
 
         // Only the forced stop of a replaced run gets its own event. Any other is part of the event that ends the run.
         let is_replaced = is_new_exit && report.restarts == 0 && !matches!(report.phase, InstancePhase::Ended(_));
@@ -401,7 +406,7 @@ impl State {
             }
             self.retire_standby(id);
             self.retain_volumes(id);
-            self.forget_files(id);
+            self.retain_files(id);
             self.instances.remove(id);
             self.dirty.instances.insert(id.clone());
         }
@@ -458,6 +463,7 @@ fn inherited_extras(earlier: &Instance, location: Option<VolumeLocation>) -> Ins
         migrations: earlier.migrations().cloned().map(Box::new),
         transit: Transit { follows_failed_start: earlier.transit().follows_failed_start, ..Transit::default() },
         fencing: earlier.fencing(),
+        check_record: earlier.check_record().after_placement(),
         ..InstanceExtras::default()
     };
 
@@ -478,11 +484,13 @@ fn update_from_report(placement: &mut Placement, report: &VmReport) -> bool {
         || placement.restarts != report.restarts
         || placement.consecutive_exits != report.ends
         || placement.mobility != report.mobility
+        || placement.finding != report.finding
         || placement.message != message;
     placement.phase = report.phase;
     placement.restarts = report.restarts;
     placement.consecutive_exits = report.ends;
     placement.mobility = report.mobility;
+    placement.finding.clone_from(&report.finding);
     placement.message = message;
 
     // The declared runner may be able to start what this one cannot, so the two no longer count as equivalent.

@@ -21,6 +21,7 @@ use blixard_model::refusal::Refusal;
 use blixard_model::types::{InstanceId, Level, Timestamp, VmName};
 
 use crate::state::packed::Packed;
+use crate::state::workload::root_volume::RootVolumeSpec;
 use crate::state::workload::vms::unknown;
 use crate::state::{EventKind, Instance, Placement, RolloutEvent, State, Vm};
 
@@ -48,17 +49,18 @@ impl State {
         self.rollouts.get(name)
     }
 
-    /// Returns whether an instance must not start, because only a release that has failed declares its replica.
+    /// Returns whether an instance must not start, because its replica is declared only by a release that has failed, or by
+    /// one that waits to drop the root volume.
     pub fn is_withheld(&self, id: &InstanceId) -> bool {
         let rollout =
             self.rollouts.get(&id.vm).filter(|known| usize::from(id.replica) >= known.last_good.runners.len());
+        let is_unused =
+            || self.instances.get(id).is_some_and(|one| one.placement.is_none() && one.volumes_on().is_none());
         rollout.is_some_and(|rollout| match rollout.phase {
             RolloutPhase::RollingBack | RolloutPhase::RolledBack => true,
             // In a halted rollout, the instances that have the release keep it.
-            RolloutPhase::Halted => self
-                .instances
-                .get(id)
-                .is_some_and(|instance| instance.placement.is_none() && instance.volumes_on().is_none()),
+            RolloutPhase::Halted => is_unused(),
+            RolloutPhase::Waiting => is_unused() && self.awaits_root_volume_drop(&id.vm),
             _ => false,
         })
     }
@@ -129,16 +131,24 @@ impl State {
     /// Starts the rollout from the spec `before` to that of `vm`, unless no instance has to restart. `interrupted` is
     /// the rollout that this change has ended.
     fn begin_rollout(&mut self, name: &VmName, before: &VmSpec, vm: &Vm, interrupted: Option<Rollout>, at: Timestamp) {
+        let at_stake =
+            if vm.spec.root_volume { None } else { self.root_volume_spec(name, before, interrupted.as_ref()) };
+        let drops_root_volume = at_stake.is_some();
+
         let has_volumes = before.disk_mib > 0 || vm.spec.disk_mib > 0;
         let is_rolled_back = interrupted.as_ref().is_some_and(|rollout| rollout.phase == RolloutPhase::RolledBack);
         let next = if has_volumes && !is_rolled_back { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
         self.reset_replica_phases(name, next);
 
-        let last_good = match interrupted {
-            Some(rollout) => rollout.last_good,
-            None => self.with_running_runners(name, before),
+        let last_good = match (at_stake, interrupted) {
+            (Some(RootVolumeSpec::ForAll(spec)), _) => {
+                self.reset_replica_phases(name, ReplicaPhase::Pending);
+                *spec
+            }
+            (_, Some(rollout)) => rollout.last_good,
+            (_, None) => self.with_running_runners(name, before),
         };
-        if !vm.running || !self.restarts_instances(name, &vm.spec) {
+        if !drops_root_volume && (!vm.running || !self.restarts_instances(name, &vm.spec)) {
             if last_good.runners != vm.spec.runners {
                 self.set_previous_spec(name, &last_good);
             }
@@ -146,6 +156,7 @@ impl State {
         }
 
         let phase = match vm.spec.update_policy.unwrap_or_else(|| self.settings().update_policy) {
+            _ if drops_root_volume => RolloutPhase::Waiting,
             UpdatePolicy::Rolling | UpdatePolicy::Live => RolloutPhase::Progressing,
             UpdatePolicy::OnRestart => RolloutPhase::OnRestart,
             UpdatePolicy::Manual => RolloutPhase::Waiting,
@@ -206,6 +217,10 @@ impl State {
         if before.min_healthy_seconds == spec.min_healthy_seconds {
             last_good.min_healthy_seconds = rollout.last_good.min_healthy_seconds;
         }
+        // The settings of a root volume do not fit a spec without one, nor the other way round.
+        if last_good.root_volume != spec.root_volume {
+            last_good.volumes = rollout.last_good.volumes;
+        }
         self.set_rollout(name, Rollout { last_good, ..rollout.clone() });
         true
     }
@@ -254,7 +269,7 @@ impl State {
         let reason: String = format!("{failed} {why}").chars().take(MAX_REASON_CHARS).collect();
 
         let has_volumes = self.vm(name).is_some_and(|vm| vm.spec.disk_mib > 0) || rollout.last_good.disk_mib > 0;
-        if has_volumes {
+        if has_volumes && !self.adds_unused_root_volume(name, &rollout) {
             self.record_rollout_event(name, RolloutEvent::Halted { why: reason.clone() });
             self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, reason, ..rollout });
         } else {

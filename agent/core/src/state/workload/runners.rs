@@ -22,6 +22,8 @@ pub enum StartBlocker {
     RunnerInUse(InstanceId),
     /// The replica exists only in a release that has failed or was rolled back.
     FailedRelease,
+    /// The replica is added by an update that drops the root volume, which waits for a user.
+    WaitingUpdate,
 }
 
 /// The instances that may use a runner other than their declared one. Empty unless a VM is being updated.
@@ -92,7 +94,8 @@ impl State {
     /// Returns why an instance cannot start with `spec`, its desired spec, on any node.
     pub fn start_blocker(&self, id: &InstanceId, spec: &VmSpec) -> Option<StartBlocker> {
         if self.is_withheld(id) {
-            return Some(StartBlocker::FailedRelease);
+            let is_waiting = self.awaits_root_volume_drop(&id.vm);
+            return Some(if is_waiting { StartBlocker::WaitingUpdate } else { StartBlocker::FailedRelease });
         }
         self.runner_user(id, spec).map(StartBlocker::RunnerInUse)
     }

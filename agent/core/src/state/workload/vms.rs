@@ -159,6 +159,11 @@ impl State {
         }
 
         let before = before.as_ref().map(Packed::value);
+        if let Some(before) = &before
+            && let Some(vm) = vm
+        {
+            self.review_check_records(name, &before.spec, &vm.spec);
+        }
         self.roll_out(name, before.as_ref(), vm, at);
 
         let own = self.instances_of(name).map(|(id, _)| id);

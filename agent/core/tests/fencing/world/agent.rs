@@ -334,6 +334,7 @@ impl World {
             ends: 0,
             last_exit: None,
             mobility: None,
+            finding: None,
         };
         self.propose(id, Command::Report { node, vms: vec![report], tasks: Vec::new() });
     }

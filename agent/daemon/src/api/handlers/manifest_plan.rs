@@ -1,11 +1,15 @@
 //! Plans a manifest. The state determines what changes; the runners determine whether an update can be live, and how
 //! the volumes change.
 
-use blixard_cluster::server::RaftStatus;
+use std::collections::BTreeSet;
+
+use blixard_cluster::server::now;
+use blixard_cluster::store::read_backup;
+use blixard_core::predict::forecast::Forecast;
 use blixard_core::predict::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
-use blixard_core::state::State;
+use blixard_core::state::{State, StateLoader, Table};
 use blixard_host::runner::data_directories::{self, UnusedDirectory};
-use blixard_host::runner::{Runner, live_update};
+use blixard_host::runner::{Runner, host_paths, live_update};
 use blixard_host::volumes::changes;
 use blixard_model::manifest::Manifest;
 use blixard_model::refusal::RefusalReason;
@@ -14,8 +18,9 @@ use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::manifests::parse_manifest;
-use super::what_if::{forecast_of, read_images};
-use crate::api::view::{manifest_plan, trials, unknowns, upgrade};
+use super::what_if::read_images;
+use crate::api::view::manifest_plan::{self, ManifestPlan};
+use crate::api::view::{trials, unknowns, upgrade};
 use crate::api::{Service, in_background, refusal_status};
 
 impl Service {
@@ -23,7 +28,7 @@ impl Service {
         let manifest = in_background(move || parse_manifest(&json)).await?;
         let outlook = self.handle()?.outlook();
         self.with_copy(move |state, raft_status| {
-            let mut reply = manifest_changes(state, raft_status, &manifest)?;
+            let mut reply = manifest_changes(state, raft_status.applied, &manifest)?;
             reply.settings.extend(outlook.and_then(|outlook| upgrade::precondition(state, &outlook, &manifest)));
             Ok(reply)
         })
@@ -31,17 +36,32 @@ impl Service {
     }
 }
 
-/// Returns what `manifest` would change. Reads runners, so it blocks.
-pub(crate) fn manifest_changes(
-    state: &State,
-    raft_status: &RaftStatus,
-    manifest: &Manifest,
-) -> Result<proto::PlanReply, Status> {
+/// Plans a manifest against a backup of the cluster, for a client whose agent is too old to read that manifest.
+///
+/// # Errors
+/// The backup is unreadable, or the cluster would reject the manifest.
+pub fn plan_from_backup(backup: &[u8], manifest: &Manifest) -> Result<proto::PlanReply, Status> {
+    let unreadable =
+        |error: &dyn std::error::Error| Status::internal(format!("cannot read the cluster's state: {error}"));
+    let mut loader = StateLoader::default();
+    // Saved files may be encrypted, and no plan depends on them.
+    let head = read_backup(backup, |_| (), |row| loader.extend((row.0 != Table::Files).then_some(row)));
+    let head = head.map_err(|error| unreadable(&error))?;
+    let state = loader.finish().map_err(|error| unreadable(&error))?;
+
+    let mut reply = manifest_changes(&state, head.position.index, manifest)?;
+    reply.settings.push("the manifest takes effect once Blixard is upgraded on all hosts".to_owned());
+    Ok(reply)
+}
+
+/// Returns what `manifest` would change in the state after the log entry `applied`. Reads runners, so it blocks.
+pub(crate) fn manifest_changes(state: &State, applied: u64, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
     let declared = plan::plan(state, manifest).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
     let (images, uncompared) = read_images(state, manifest);
-    let (planned, mut unknown) =
-        manifest_plan::complete(forecast_of(state, raft_status).with_images(images), manifest, declared);
+    let start = Forecast::new(state.clone(), applied, now()).with_images(images);
+    let ManifestPlan { planned, mut unknown, warnings } = manifest_plan::complete(start, manifest, declared);
     unknown.extend(unknowns::of_images(&uncompared));
+    unknown.extend(unknown_paths(manifest, &planned));
 
     let (unused_directories, unread) = compare_data_directories(state, manifest);
     if let Some(first) = unread.first() {
@@ -59,7 +79,15 @@ pub(crate) fn manifest_changes(
         settings,
         unknown,
         unused_directories,
+        warnings,
     })
+}
+
+/// Returns a line for each VM that the plan changes, and whose view may lack paths that it uses.
+fn unknown_paths(manifest: &Manifest, planned: &[PlannedChange]) -> Vec<String> {
+    let changed: BTreeSet<_> = planned.iter().map(|change| &change.instance.vm).collect();
+    let declared = manifest.vms.iter().filter(|(vm, _)| changed.contains(vm));
+    declared.filter_map(|(vm, spec)| host_paths::describe_unknown(vm, spec)).collect()
 }
 
 /// Returns the data directories that `manifest` leaves unused, and the instances for which that is unknown.

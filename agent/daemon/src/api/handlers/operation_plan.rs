@@ -153,7 +153,7 @@ impl Service {
 }
 
 fn plan_of_manifest(state: &State, raft_status: &RaftStatus, manifest: &Manifest) -> Result<OperationPlan, Status> {
-    Ok(plans::of_manifest(state, manifest_changes(state, raft_status, manifest)?))
+    Ok(plans::of_manifest(state, manifest_changes(state, raft_status.applied, manifest)?))
 }
 
 /// Applies `command` to a copy of the state, and returns its refusal as an error.

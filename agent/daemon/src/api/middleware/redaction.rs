@@ -86,11 +86,12 @@ impl Redaction<'_> {
                 floating,
                 rehearsal,
                 exposures,
+                readiness,
             } = explained;
             if let Some(instance) = instance {
                 self.instance(instance);
             }
-            self.texts([failover, migration, rules, rehearsal].into_iter().chain(floating).chain(exposures));
+            self.texts([failover, migration, rules, rehearsal, readiness].into_iter().chain(floating).chain(exposures));
             self.texts(verdicts.iter_mut().chain(move_targets).map(|verdict| &mut verdict.obstacle));
             for host in ineligible {
                 self.texts([&mut host.reason]);

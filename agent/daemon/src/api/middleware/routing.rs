@@ -95,6 +95,9 @@ impl ApiRouter {
                 (Stage::Member(handle), Routing::Leader) if !handle.is_leader() => {
                     forward_to_server(handle, request).await?
                 }
+                (Stage::Member(handle), _) if method(&request) == Rpc::Backup.name() => {
+                    self.route_backup(handle, request).await
+                }
                 (Stage::Member(_), Routing::AnyHost | Routing::Server | Routing::Leader)
                 | (Stage::Worker(_), Routing::AnyHost)
                 | (Stage::Starting | Stage::Waiting(_) | Stage::ChangingRole | Stage::Failed(_), _) => {
@@ -111,6 +114,17 @@ impl ApiRouter {
                 Ok(Err(_)) | Err(_) => return Ok(response),
             }
         }
+    }
+
+    /// Lets a server with the cluster secret make a backup, or else makes it here without the saved files.
+    async fn route_backup(&self, handle: &Handle, request: ReplayRequest) -> ApiResponse {
+        let servers = handle.read(|state, _| self.local.better_backup_servers(state, handle.node()));
+        for server in servers.unwrap_or_default() {
+            if let Ok(response) = handle.proxy(server, request.clone()).await {
+                return response;
+            }
+        }
+        self.local.handle_buffered(request).await
     }
 }
 

@@ -362,6 +362,7 @@ mod tests {
                 ends: 0,
                 last_exit: None,
                 mobility: None,
+                finding: None,
             };
             let node = self.placement().unwrap().node;
             self.apply(Command::Report { node, vms: vec![report], tasks: vec![] });

@@ -1,8 +1,9 @@
-//! The problems that an instance's state alone does not show: a crash loop, and a liveness check that is paused.
+//! The problems that an instance's state alone does not show: a crash loop, a liveness check that is paused, and a
+//! readiness check that is advisory.
 
 use blixard_core::state::{Instance, Placement};
 use blixard_model::health::Health;
-use blixard_model::types::Exit;
+use blixard_model::types::{Exit, HealthCheck};
 use blixard_model::unit::CrashLoop;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -41,6 +42,33 @@ pub fn problem(shown: &proto::Instance, instance: &Instance, of_state: Option<Pr
                 format!("run `blixard vm resume {name}`"),
             )
         }
+        Some(InstanceState::Running) if let Some(why) = placement.ignored_check_failure() => problem(
+            ProblemCode::CheckIgnored,
+            format!("{name} counts as running, but does not pass its readiness check: {why}"),
+            format!(
+                "see `blixard logs {name}`; until the guest passes the check, a broken update counts as a success. Fix \
+                 the cause, list the unit in blixard.ignoredUnits, or set the VM's option ready"
+            ),
+        ),
         _ => of_state,
     }
+}
+
+/// Describes what decides whether an instance is ready. `declared` is the check of its VM.
+pub fn explained(instance: &Instance, declared: Option<&HealthCheck>) -> String {
+    let placement = instance.placement.as_deref();
+    let Some(check) = placement.map_or(declared, |placement| placement.unit.ready.as_ref()) else {
+        return "it has no readiness check, so a broken update counts as a success; a NixOS guest has one by default \
+                only if its host can reach it and log in"
+            .to_owned();
+    };
+    if !instance.has_advisory_check() {
+        return format!("its readiness check is {check}");
+    }
+
+    let result = match placement.and_then(Placement::ignored_check_failure) {
+        Some(why) => format!("; it fails now: {why}"),
+        None => String::new(),
+    };
+    format!("its readiness check {check} is only advisory, because the previous release had not passed it{result}")
 }

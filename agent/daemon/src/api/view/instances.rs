@@ -127,7 +127,10 @@ fn explain_instance(
     explain_drain(state, drains, id, &mut shown);
     explain_start(state, id, &mut shown);
 
-    let failover = failover::explained(state, id, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
+    let declared = state.declaring_vm(id);
+    let kept = if state.awaits_root_volume_drop(&id.vm) { state.volume_spec(id) } else { None };
+    let spec = kept.as_ref().or(declared.as_deref().map(|vm| &vm.spec));
+    let failover = failover::explained(state, id, placement, spec);
     proto::Explained {
         instance: Some(shown),
         verdicts,
@@ -135,6 +138,7 @@ fn explain_instance(
         move_targets,
         floating: super::floating::explained(state, &id.vm),
         migration: migrations::explained(state, id),
+        readiness: super::health::explained(inner, spec.and_then(|spec| spec.ready.as_ref())),
         rehearsal: String::new(),
         exposures: Vec::new(),
         rules: state.rules(&id.vm).map_or_default(ToString::to_string),

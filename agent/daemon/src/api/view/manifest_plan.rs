@@ -10,26 +10,34 @@ use blixard_model::manifest::{Manifest, VmSpec};
 use blixard_model::types::InstanceId;
 
 use super::forecast::{MAX_PLAN_WORK, is_unneeded, side_effects, why_down, why_not_updated};
-use super::unknowns;
+use super::{plan_warnings, unknowns};
 
-/// Adds the outcomes to the `declared` changes. Returns the plan, and what it does not know.
-pub fn complete(
-    start: Forecast,
-    manifest: &Manifest,
-    declared: Vec<PlannedChange>,
-) -> (Vec<PlannedChange>, Vec<String>) {
+/// What a manifest would do.
+pub struct ManifestPlan {
+    pub planned: Vec<PlannedChange>,
+    /// What the plan does not know.
+    pub unknown: Vec<String>,
+    /// The protections that VMs lose.
+    pub warnings: Vec<String>,
+}
+
+/// Adds the outcomes to the `declared` changes.
+pub fn complete(start: Forecast, manifest: &Manifest, declared: Vec<PlannedChange>) -> ManifestPlan {
     let start = start.with_work_limit(MAX_PLAN_WORK);
     let mut future = start.clone();
     let forecast =
         future.apply(manifest.clone()).and_then(|unchecked| Ok((unchecked, side_effects(&start, &mut future)?)));
     let (unchecked, effects) = match forecast {
         Ok(forecast) => forecast,
-        Err(ForecastError::TooLong) => {
-            let unknown =
-                "where the instances run afterwards, because the change is large; see `blixard what-if apply`";
-            return (declared, vec![unknown.to_owned()]);
+        Err(error) => {
+            let cause = match error {
+                ForecastError::TooLong => ", because the change is large; see `blixard what-if apply`".to_owned(),
+                ForecastError::Refused(_) => format!(": {error}"),
+            };
+            let unknown = vec![format!("where the instances run afterwards{cause}")];
+            let warnings = plan_warnings::of_manifest(start.state(), None, manifest);
+            return ManifestPlan { planned: declared, unknown, warnings };
         }
-        Err(error) => return (declared, vec![format!("where the instances run afterwards: {error}")]),
     };
 
     let outcomes = Outcomes {
@@ -66,7 +74,11 @@ pub fn complete(
         planned.extend(outcomes.complete(change, spec));
     }
     planned.retain(|change| !change.why.is_empty());
-    (planned, unknowns::of_manifest(start.state(), future.state(), &unchecked))
+    ManifestPlan {
+        planned,
+        unknown: unknowns::of_manifest(start.state(), future.state(), &unchecked),
+        warnings: plan_warnings::of_manifest(start.state(), Some(future.state()), manifest),
+    }
 }
 
 struct Outcomes<'a> {
@@ -87,6 +99,9 @@ impl Outcomes<'_> {
             (None, None) if is_unneeded(state, &self.capacity, id) && state.is_spare(id) => return None,
             (Some(_), None) if is_unneeded(state, &self.capacity, id) && state.is_spare(id) => {
                 (PlannedAction::Stop, "its host is no longer eligible".to_owned())
+            }
+            (None, None) if state.is_withheld(id) && state.awaits_root_volume_drop(&id.vm) => {
+                (PlannedAction::Hold, format!("it starts after `blixard vm update {}`", id.vm))
             }
             (_, None) if state.is_queued(id) => (PlannedAction::Down, why_down(self.future, &self.capacity, id)),
             (_, None) => return Some(change),

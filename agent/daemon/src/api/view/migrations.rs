@@ -212,6 +212,7 @@ mod tests {
                 ends: 0,
                 last_exit: None,
                 mobility: None,
+                finding: None,
             };
             apply(&mut state, Command::Report { node, vms: vec![stopped], tasks: vec![] });
             assert_eq!(problem(&state, &id, later), None);

@@ -145,8 +145,9 @@ fn drain_of(state: &State, raft_status: &RaftStatus, command: &Command, drains: 
 /// Returns the plan of a manifest, given its changes.
 pub fn of_manifest(state: &State, changes: PlanReply) -> OperationPlan {
     let unused: Vec<_> = changes.unused_directories.iter().map(blixard_proto::api::UnusedDirectory::line).collect();
+    let losses = changes.warnings.clone();
     let mut plan = OperationPlan::from(changes);
-    plan.warnings.extend(unused);
+    plan.warnings.extend(losses.into_iter().chain(unused));
     for step in &mut plan.steps {
         let Ok(id) = step.instance.parse() else { continue };
         step.host = host_of(state, &id);

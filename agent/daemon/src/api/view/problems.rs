@@ -40,6 +40,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
 
     problems.extend(volumes::late_backups(state, server::now()));
     problems.extend(volumes::kept(state));
+    problems.extend(volumes::kept_files(state));
     problems.extend(volumes::unsaved_files(state));
     problems.extend(super::stuck_tasks::problems(state, server::now()));
     problems.extend(super::manifests::problems(state));

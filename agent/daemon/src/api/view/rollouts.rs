@@ -24,6 +24,16 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         let is_blocked = rollout.reason.is_empty() && hint.is_some();
 
         problems.extend(failure(state, vm, rollout));
+        let drops_root_volume = state.awaits_root_volume_drop(vm);
+        if drops_root_volume {
+            let hint = root_volume_hint(vm);
+            problems.push(Problem::new(
+                ProblemCode::UpdateWaiting,
+                Subject::Vm(vm.as_str()),
+                root_volume_wait(vm),
+                hint,
+            ));
+        }
         if let Some(hint) = hint {
             let operation = if rollout.phase == RolloutPhase::RollingBack { "rollback" } else { "update" };
             let message = format!("the {operation} of {vm} is waiting for {waiting_for}");
@@ -34,17 +44,36 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         let needed = state.instances_of(vm).take(replicas).filter(|(id, _)| !state.is_spare(id));
         let ready =
             state.instances_of(vm).filter(|(id, instance)| usize::from(id.replica) < replicas && is_ready(instance));
+        let reason = if drops_root_volume {
+            format!("it would drop the root volume; run `blixard vm update {vm}`")
+        } else if is_blocked {
+            format!("waiting for {waiting_for}")
+        } else {
+            rollout.reason.clone()
+        };
         shown.push(proto::Rollout {
             vm: vm.to_string(),
             state: shown_phase(rollout.phase).to_string(),
             replicas: count(needed.count()),
             ready: count(ready.count()),
             since: rollout.started_at.0,
-            reason: if is_blocked { format!("waiting for {waiting_for}") } else { rollout.reason.clone() },
+            reason,
             waiting_for,
         });
     }
     (shown, problems)
+}
+
+/// Says that the update of a VM waits because of its root volume.
+pub fn root_volume_wait(vm: &VmName) -> String {
+    format!("the update of {vm} would drop its root volume, so it waits for `blixard vm update {vm}`")
+}
+
+pub fn root_volume_hint(vm: &VmName) -> String {
+    format!(
+        "to keep using the data, set stateless = false; to start without it, run `blixard vm update {vm}`, which leaves \
+         the image on its host"
+    )
 }
 
 /// Returns whether a replica has become ready with the rollout's target, and has not failed since.

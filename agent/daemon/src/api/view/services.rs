@@ -51,6 +51,19 @@ fn published(state: &State, port: PublishedPort) -> proto::PublishedPort {
 fn problem(state: &State, vm: &VmName, backends: &Backends) -> Option<Problem> {
     let subject = Subject::Vm(vm.as_str());
     if backends.ready().next().is_none() {
+        let degraded = state.degraded_backends(vm, &backends.settings);
+        if let Some(replica) = degraded.ready().next() {
+            let id = format!("{vm}-{}", replica.number);
+            let message =
+                format!("the service {vm} has no ready replica, so it uses those that still answer, such as {id}");
+            return Some(Problem::new(
+                ProblemCode::ServiceDegraded,
+                subject,
+                message,
+                format!("see `blixard logs {id}`"),
+            ));
+        }
+
         let message = format!("the service {vm} has no ready replica");
         let hint = match state.desired_replicas(vm) {
             0 => format!("run `blixard vm start {vm}`, or remove the service"),

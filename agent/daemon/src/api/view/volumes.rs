@@ -2,7 +2,7 @@
 
 use blixard_cluster::server;
 use blixard_core::state::{Instance, State};
-use blixard_model::command::{MAX_SAVED_BYTES, VolumeDirectory};
+use blixard_model::command::{MAX_KEPT_FILES, MAX_SAVED_BYTES, VolumeDirectory};
 use blixard_model::replication::Fate;
 use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
@@ -109,11 +109,45 @@ pub fn kept(state: &State) -> impl Iterator<Item = Problem> {
     })
 }
 
+/// Returns the saved files of all instances, including removed ones.
+pub fn saved_files(state: &State) -> Vec<proto::SavedArchive> {
+    let archives = state.saved_files().iter().filter(|(_, saved)| !saved.archive.is_empty());
+    let shown = archives.map(|(id, saved)| {
+        let shown = if state.instances().contains_key(id) { VolumeState::Used } else { VolumeState::Kept };
+        proto::SavedArchive { instance: id.to_string(), state: shown.to_string(), bytes: saved.archive.len() as u64 }
+    });
+    shown.collect()
+}
+
+/// Returns a problem if the cluster keeps the saved files of removed instances.
+pub fn kept_files(state: &State) -> Option<Problem> {
+    let mut kept = state.kept_files().map(|(id, _)| id);
+    let first = kept.next()?;
+    let delete = format!("see `blixard volume ls`, and run `blixard volume delete-saved-files {first}`");
+    if state.keeps_too_many_files() {
+        let message = format!(
+            "the cluster keeps the saved files of {MAX_KEPT_FILES} removed instances, which is the limit; those of \
+             further instances are deleted with them"
+        );
+        return Some(Problem::new(ProblemCode::SavedFilesFull, Subject::Cluster, message, delete));
+    }
+
+    let more = match kept.count() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let message = format!("the cluster keeps the saved files of {first}{more}, which no VM uses");
+    let hint = format!("declare the VM again to use them; if they are no longer needed, {delete}");
+    Some(Problem::new(ProblemCode::SavedFilesKept, Subject::Cluster, message, hint))
+}
+
 /// Returns a problem for each guest whose saved files exceed the size limit.
 pub fn unsaved_files(state: &State) -> impl Iterator<Item = Problem> {
-    state.saved_files().iter().filter(|(_, saved)| saved.refused_bytes > 0).map(|(id, saved)| {
+    let refused =
+        state.saved_files().iter().filter(|(id, saved)| saved.refused_bytes > 0 && state.instances().contains_key(*id));
+    refused.map(|(id, saved)| {
         let size_kib = saved.refused_bytes.div_ceil(1024);
-let limit_kib = MAX_SAVED_BYTES / 1024;
+        let limit_kib = MAX_SAVED_BYTES / 1024;
         Problem::new(
             ProblemCode::SavedFilesTooLarge,
             Subject::Instance(&id.to_string()),

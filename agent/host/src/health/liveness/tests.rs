@@ -25,7 +25,12 @@ fn checks() -> LivenessChecks {
 fn verdicts(liveness: &mut LivenessChecks, second: u64, statuses: &[RunStatus]) -> String {
     for (number, status) in statuses.iter().enumerate() {
         let id: InstanceId = format!("web-{number}").parse().unwrap();
-        let target = CheckTarget { check: "exec:true".parse().unwrap(), timing: CheckTiming::default(), run: 0 };
+        let target = CheckTarget {
+            check: "exec:true".parse().unwrap(),
+            timing: CheckTiming::default(),
+            run: 0,
+            service_ports: None,
+        };
         let task = tokio::spawn(std::future::pending::<()>()).abort_handle();
         let probe = Probe { target, status: watch::channel(status.clone()).1, task };
         let killed_at = liveness.guests.get(&id).and_then(|guest| guest.killed_at);
@@ -77,7 +82,7 @@ async fn the_next_agent_continues_the_failures_of_the_same_run_unless_it_was_pau
     let failing = dir.path().join("web-0.failing");
     let listener = tokio::net::TcpListener::bind("127.0.0.78:0").await.unwrap();
     let check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
-    let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };
+    let target = CheckTarget { check, timing: CheckTiming::default(), run: 0, service_ports: None };
     let access = GuestAccess { alive, failing, ..GuestAccess::default() };
     let find: FindGuest = Arc::new(move |_| access.clone());
     // Runs one check in a new agent, and returns the number of failures.
@@ -103,7 +108,12 @@ async fn a_guest_that_forbids_commands_is_not_restarted() {
     let guest = FakeGuest::start();
     guest.respond("guest-exec", r#"{ "error": { "class": "CommandNotFound", "desc": "disabled" } }"#);
     let access = GuestAccess { guest_agent: Some(guest.directory().to_owned()), ..GuestAccess::default() };
-    let target = CheckTarget { check: "exec:check".parse().unwrap(), timing: CheckTiming::default(), run: 0 };
+    let target = CheckTarget {
+        check: "exec:check".parse().unwrap(),
+        timing: CheckTiming::default(),
+        run: 0,
+        service_ports: None,
+    };
     let (sender, mut status) = watch::channel(passed(1));
     tokio::spawn(watch_liveness(target, move || access.clone(), sender, Arc::default(), watch::Sender::new(0)));
     status.changed().await.unwrap();

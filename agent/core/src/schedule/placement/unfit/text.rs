@@ -20,6 +20,9 @@ impl fmt::Display for UnfitReason {
             Self::Blocked(StartBlocker::FailedRelease) => {
                 write!(f, "it exists only in a release that failed or was rolled back")
             }
+            Self::Blocked(StartBlocker::WaitingUpdate) => {
+                write!(f, "it exists only in an update that would drop the root volume, which waits for a user")
+            }
             Self::Leaving => write!(f, "is being removed"),
             Self::Cordoned => write!(f, "is cordoned"),
             Self::Draining => write!(f, "is drained"),
@@ -58,6 +61,7 @@ impl fmt::Display for UnfitReason {
             }
             Self::TooManyVcpus { needs, cpus } => write!(f, "has only {cpus} CPUs, needs {needs} for one instance"),
             Self::Memory { needs, free, total } => write!(f, "{free} of {total} MiB memory free, needs {needs} MiB"),
+            Self::Disk { needs, total: 0, .. } => write!(f, "offers no disk space, needs {needs} MiB"),
             Self::Disk { needs, free, total } => write!(f, "{free} of {total} MiB disk free, needs {needs} MiB"),
             Self::NoAddress { network } => write!(f, "network {network} has no free address; extend its address range"),
             Self::Volumes { on } => write!(f, "the instance's volumes are on {on}"),
@@ -116,6 +120,10 @@ impl UnfitReason {
             Self::Memory { needs, total, .. } if needs > total => {
                 format!("reduce the VM's memory by {} MiB, or add memory to {host}", needs - total)
             }
+            Self::Disk { total: 0, .. } => format!(
+                "give {host} a working, persistent disk for its volumes, as `blixard doctor {host}` describes; a guest \
+                 without data can set stateless = true"
+            ),
             Self::Disk { needs, total, .. } if needs > total => {
                 format!("reduce the VM's volumes by {} MiB, or add disk space to {host}", needs - total)
             }
@@ -128,7 +136,9 @@ impl UnfitReason {
             Self::CopyOutOfSync => "wait for the resync".to_owned(),
             Self::VolumesLeaving => format!("wait for the move, or run `blixard vm move {id} --cancel`"),
             Self::Blocked(StartBlocker::RunnerInUse(user)) => format!("wait until {user} is updated"),
-            Self::Blocked(StartBlocker::FailedRelease) => format!("run `blixard vm update {}`", id.vm),
+            Self::Blocked(StartBlocker::FailedRelease | StartBlocker::WaitingUpdate) => {
+                format!("run `blixard vm update {}`", id.vm)
+            }
             Self::AntiAffinity(other, Tenancy::Leaving) => format!("wait until {other} has left"),
             Self::AntiAffinity(other, _) if other.vm == id.vm => "add a host, or remove a replica".to_owned(),
             Self::AntiAffinity(other, _) => format!("move {other}, or make the rule a preference"),

@@ -47,7 +47,17 @@ fn report_crashes(fixture: &mut Fixture, instance: &str, restarts: u32) {
     let instance = id(instance);
     let phase = InstancePhase::Starting;
     let message = String::new();
-    let report = VmReport { instance, generation, phase, restarts, message, ends: 0, last_exit: None, mobility: None };
+    let report = VmReport {
+        instance,
+        generation,
+        phase,
+        restarts,
+        message,
+        ends: 0,
+        last_exit: None,
+        mobility: None,
+        finding: None,
+    };
     fixture.propose(Command::Report { node, vms: vec![report], tasks: vec![] });
 }
 
@@ -121,6 +131,7 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
         ends: 0,
         last_exit: None,
         mobility: None,
+        finding: None,
     };
     fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
     fixture.run_after(10);

@@ -70,7 +70,7 @@ impl Copies<'_> {
     }
 
     fn is_replicated(&self) -> bool {
-        self.state.declaring_vm(self.id).is_some_and(|vm| vm.spec.volumes.is_replicated())
+        self.state.volume_spec(self.id).is_some_and(|spec| spec.volumes.is_replicated())
     }
 
     fn relay_hint(&self) -> String {
