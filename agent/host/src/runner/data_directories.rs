@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::Runner;
-use super::declared_volumes::{DeclaredVolume, find};
+use super::declared_volumes::{DeclaredVolume, find, locate};
 
 /// An entry of a runner's list: see `modules/guest/data-directories.nix`.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
@@ -17,6 +17,9 @@ pub struct DataDirectory {
     /// Whether an option such as `dataDir` names it. The unit may keep its state directory, and yet no data there.
     #[serde(default)]
     pub configured: bool,
+    /// False for a share or a bind mount, although its path is below a volume's mount point. Release 0.5.0 omits it.
+    #[serde(default, rename = "onVolume")]
+    pub on_volume: Option<bool>,
 }
 
 /// A persistent directory of the current system that no service of the next one uses.
@@ -26,7 +29,8 @@ pub struct UnusedDirectory {
     pub path: String,
     /// Its path in the next system, unless that does not mount it.
     pub visible_at: Option<String>,
-    /// The directories that the unit has instead. There are none if the unit was removed.
+    /// The directories that the unit has instead. There are none if the unit was removed. One of them is `path` if
+    /// another file system is mounted there.
     pub successors: Vec<String>,
 }
 
@@ -38,23 +42,52 @@ struct Layout {
 
 /// Returns the directories that an update leaves unused. There are none unless both runners have a list.
 pub fn unused(current: &Runner, next: &Runner) -> Vec<UnusedDirectory> {
-    match (Layout::of(current), Layout::of(next)) {
-        (Some(current), Some(next)) => current.unused_in(&next),
-        _ => Vec::new(),
-    }
+    let (Some(current), Some(next)) = (Layout::of(current), Layout::of(next)) else { return Vec::new() };
+    let volumes = current.volumes.iter().chain(&next.volumes);
+    let mount_points: Vec<_> = volumes.filter_map(|volume| volume.mount_point.clone()).collect();
+    current.split_at(&mount_points).unused_in(&next.split_at(&mount_points))
 }
 
 /// Returns whether an update may leave data behind unnoticed, because only one of the runners has a list.
 pub fn is_unknown(current: &Runner, next: &Runner) -> bool {
     match (current.data_directories(), next.data_directories()) {
-        (Some(listed), None) | (None, Some(listed)) => listed.iter().any(|directory| directory.persistent),
+        (Some(listed), None) => listed.iter().any(|directory| directory.persistent),
+        (None, Some(listed)) => {
+            listed.iter().any(|directory| directory.persistent && !is_on_new_root(directory, current, next))
+        }
         _ => false,
     }
+}
+
+/// Returns whether a directory of `next` is on a root volume that `current` lacks, and so was in memory until now.
+fn is_on_new_root(directory: &DataDirectory, current: &Runner, next: &Runner) -> bool {
+    let volumes = next.declared_volumes().unwrap_or_default();
+    let Some((volume, _)) = locate(&volumes, &directory.path) else { return false };
+    let is_new = current.path().exists() && !current.script().mentions(&volume.image);
+    volume.is_root() && directory.on_volume == Some(true) && is_new
 }
 
 impl Layout {
     fn of(runner: &Runner) -> Option<Self> {
         Some(Self { directories: runner.data_directories()?, volumes: runner.declared_volumes().unwrap_or_default() })
+    }
+
+    /// Adds an entry for each of `mount_points` that is inside a directory, because that part may be on another volume.
+    fn split_at(mut self, mount_points: &[String]) -> Self {
+        let mut parts = Vec::new();
+        for outer in &self.directories {
+            for path in mount_points.iter().filter(|path| is_inside(path, &outer.path)) {
+                let mut part = DataDirectory { path: path.clone(), ..outer.clone() };
+                let mounted_at = locate(&self.volumes, path).and_then(|(volume, _)| volume.mount_point.as_ref());
+                if mounted_at.is_some_and(|mounted_at| is_inside(mounted_at, &outer.path)) {
+                    part.persistent = true;
+                    part.on_volume = Some(true);
+                }
+                parts.push(part);
+            }
+        }
+        self.directories.extend(parts);
+        self
     }
 
     fn unused_in(&self, next: &Self) -> Vec<UnusedDirectory> {
@@ -73,7 +106,7 @@ impl Layout {
                 }
             }
             // A directory that has lost its share keeps its path, but not its data.
-            let visible_at = self.path_in(&old.path, next).filter(|path| !successors.contains(path));
+            let visible_at = self.path_in(old, next).filter(|path| !successors.contains(path));
             unused.push(UnusedDirectory { unit: old.unit.clone(), path: old.path.clone(), visible_at, successors });
         }
 
@@ -95,17 +128,30 @@ impl Layout {
 
     /// Returns whether `new` in the `next` system has what `old` has in this one.
     fn continues_as(&self, old: &DataDirectory, next: &Self, new: &DataDirectory) -> bool {
-        if old.persistent {
-            new.persistent && self.path_in(&old.path, next).as_ref() == Some(&new.path)
-        } else {
-            old.path == new.path
+        if !old.persistent {
+            return old.path == new.path;
+        }
+        if !new.persistent {
+            return false;
+        }
+        match (self.is_on_volume(old), next.is_on_volume(new)) {
+            (Some(false), Some(false)) => old.path == new.path,
+            (Some(false), Some(true)) | (Some(true), Some(false)) => false,
+            _ => self.path_in(old, next).as_ref() == Some(&new.path),
         }
     }
 
-    /// Returns where the `next` system finds what this one has at `path`.
-    fn path_in(&self, path: &str, next: &Self) -> Option<String> {
-        let Some((volume, within)) = self.locate(path) else {
-            return next.locate(path).is_none().then(|| path.to_owned());
+    /// Returns whether a directory is on a volume, unless its list does not say and its path allows both.
+    fn is_on_volume(&self, directory: &DataDirectory) -> Option<bool> {
+        if locate(&self.volumes, &directory.path).is_some() { directory.on_volume } else { Some(false) }
+    }
+
+    /// Returns where the `next` system finds what this one has in `directory`.
+    fn path_in(&self, directory: &DataDirectory, next: &Self) -> Option<String> {
+        let path = &directory.path;
+        let Some((volume, within)) = locate(&self.volumes, path) else {
+            // A share stays visible above a new root volume, but any other volume hides it.
+            return locate(&next.volumes, path).is_none_or(|(volume, _)| volume.is_root()).then(|| path.clone());
         };
 
         // The launcher itself refuses a renamed image until its file has the new name.
@@ -116,17 +162,12 @@ impl Layout {
         let moved = moved.into_os_string().into_string().ok()?;
 
         // Another volume may be mounted over it.
-        (next.locate(&moved)?.0 == kept).then_some(moved)
+        (locate(&next.volumes, &moved)?.0 == kept).then_some(moved)
     }
+}
 
-    /// Returns the volume that has a path, and the path within it.
-    fn locate<'a>(&self, path: &'a str) -> Option<(&DeclaredVolume, &'a Path)> {
-        let containing = self
-            .volumes
-            .iter()
-            .filter_map(|volume| Some((volume, Path::new(path).strip_prefix(volume.mount_point.as_ref()?).ok()?)));
-        containing.min_by_key(|(_, within)| within.components().count())
-    }
+fn is_inside(path: &str, directory: &str) -> bool {
+    Path::new(path) != Path::new(directory) && Path::new(path).starts_with(directory)
 }
 
 #[cfg(test)]
@@ -137,7 +178,7 @@ mod tests {
     use crate::runner::tests::TestRunner;
 
     /// Returns a runner with volumes such as `data.img:/var/lib`, and directories such as `db:/var/lib/db`. A directory is
-    /// persistent if it is on a volume or below `/share`, and configured if it ends with `!`.
+    /// on a share if it starts with `~`, or if it is below `/share` and on no volume. It is configured if it ends with `!`.
     fn runner(volumes: &str, directories: &str) -> TestRunner {
         let pairs = |text: &str| -> Vec<(String, String)> {
             text.split_whitespace()
@@ -146,26 +187,36 @@ mod tests {
                 .collect()
         };
         let mut volume_list = Vec::new();
-        let mut persistent_roots = vec!["/share".to_owned()];
+        let mut mount_points = Vec::new();
         for (image, at) in pairs(volumes) {
             volume_list.push(format!("#: volume {}", json!({ "image": image, "mountPoint": at })));
-            persistent_roots.push(at);
+            mount_points.push(at);
         }
 
         let mut directory_list = Vec::new();
         for (unit, path) in pairs(directories) {
             let configured = path.ends_with('!');
-            let path = path.trim_end_matches('!');
-            let persistent = persistent_roots.iter().any(|root| Path::new(path).starts_with(root));
-            directory_list.push(format!(
-                "#: directory {}",
-                json!({ "unit": unit, "path": path, "persistent": persistent, "configured": configured })
-            ));
+            let is_shared = path.starts_with('~');
+            let path = path.trim_matches(['!', '~']);
+            let on_volume = !is_shared && mount_points.iter().any(|at| Path::new(path).starts_with(at));
+            let persistent = on_volume || is_shared || path.starts_with("/share/");
+            let entry = json!({
+                "unit": unit, "path": path, "persistent": persistent, "configured": configured, "onVolume": on_volume,
+            });
+            directory_list.push(format!("#: directory {entry}"));
         }
         TestRunner::with(&[
             ("bin/blixard-volumes", &volume_list.join("\n")),
             ("bin/blixard-data-directories", &directory_list.join("\n")),
         ])
+    }
+
+    /// Like [`runner`], with the list of release 0.5.0.
+    fn released_runner(volumes: &str, directories: &str) -> TestRunner {
+        let runner = runner(volumes, directories);
+        let list = std::fs::read_to_string(runner.path().join("bin/blixard-data-directories")).unwrap();
+        runner.write("bin/blixard-data-directories", &list.replace("onVolume", "unknown"));
+        runner
     }
 
     /// Describes each unused directory as `PATH (VISIBLE) -> SUCCESSORS`.
@@ -199,6 +250,56 @@ mod tests {
         ] {
             assert_eq!(changes(&current, &runner(volumes, directories)), expected, "{volumes}, {directories}");
         }
+    }
+
+    #[test]
+    fn a_directory_that_keeps_its_path_on_another_file_system_is_unused() {
+        let on_root = || runner("root:/", "db:/lib/db");
+        let on_own = || runner("a:/lib/db root:/", "db:/lib/db");
+        let on_share = || runner("root:/", "db:~/lib/db");
+        let with_part = || runner("a:/lib/db/wal root:/", "db:/lib/db");
+        for (current, next, expected) in [
+            (on_root(), on_own(), "/lib/db () -> /lib/db"),
+            (on_own(), on_root(), "/lib/db () -> /lib/db"),
+            (on_own(), runner("a:/data root:/", "db:/lib/db"), "/lib/db (/data) -> /lib/db"),
+            (runner("a:/new root:/", "db:/lib/db"), on_own(), "/lib/db () -> /lib/db"),
+            (on_root(), on_share(), "/lib/db () -> /lib/db"),
+            (on_share(), on_root(), "/lib/db () -> /lib/db"),
+            (on_root(), with_part(), "/lib/db/wal () -> /lib/db/wal"),
+            (with_part(), on_root(), "/lib/db/wal () -> /lib/db/wal"),
+            (with_part(), with_part(), ""),
+            (on_share(), on_share(), ""),
+            (on_root(), runner("a:/lib/dbs root:/", "db:/lib/db"), ""),
+        ] {
+            assert_eq!(changes(&current, &next), expected);
+        }
+    }
+
+    #[test]
+    fn a_new_root_volume_leaves_no_directory_unused() {
+        for (volumes, directories) in [
+            ("", "db:/lib/db"),
+            ("", "db:/lib/db web:~/srv/web"),
+            ("a:/lib/db", "db:/lib/db app:/lib/app"),
+            ("a:/lib/db/wal", "db:/lib/db"),
+            ("a:/lib", "db:/lib/db web:~/lib/web"),
+        ] {
+            let released = released_runner(volumes, directories);
+            let next = runner(&format!("{volumes} root:/"), directories);
+            assert_eq!(changes(&released, &next), "", "{volumes}, {directories}");
+            assert!(!is_unknown(&released, &next));
+        }
+    }
+
+    #[test]
+    fn a_directory_on_a_new_root_volume_had_no_data_to_compare() {
+        let next = runner("a:/data root.img:/", "db:/lib/db");
+        let unlisted = |script| TestRunner::with(&[("bin/microvm-run", script)]);
+        assert!(!is_unknown(&unlisted("exec qemu"), &next));
+        assert!(is_unknown(&unlisted("exec qemu -drive file=root.img"), &next));
+        assert!(is_unknown(&Runner::new("/absent"), &next));
+        assert!(is_unknown(&unlisted("exec qemu"), &runner("a:/data root.img:/", "db:/data/db")));
+        assert!(is_unknown(&unlisted("exec qemu"), &runner("root.img:/", "db:~/lib/db")));
     }
 
     #[test]

@@ -70,6 +70,11 @@ impl DeclaredVolume {
         self.size_mib.map(|mib| mib.saturating_mul(1 << 20))
     }
 
+    /// Returns whether this is the guest's root file system.
+    pub fn is_root(&self) -> bool {
+        self.mount_point.as_deref() == Some("/")
+    }
+
     /// Returns whether both volumes are mounted at the same place.
     pub fn shares_mount_point(&self, other: &Self) -> bool {
         self.mount_point.is_some() && self.mount_point == other.mount_point
@@ -79,4 +84,12 @@ impl DeclaredVolume {
 /// Returns the entry of `volumes` for an image.
 pub fn find<'a>(volumes: &'a [DeclaredVolume], image: &str) -> Option<&'a DeclaredVolume> {
     volumes.iter().find(|volume| volume.image == image)
+}
+
+/// Returns the innermost of `volumes` that has a path of the guest, and the path within it.
+pub fn locate<'a>(volumes: &'a [DeclaredVolume], path: &'a str) -> Option<(&'a DeclaredVolume, &'a Path)> {
+    let containing = volumes
+        .iter()
+        .filter_map(|volume| Some((volume, Path::new(path).strip_prefix(volume.mount_point.as_ref()?).ok()?)));
+    containing.min_by_key(|(_, within)| within.components().count())
 }
