@@ -12,6 +12,8 @@ let
   inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
   inherit (vm.evaluated.config) microvm;
   fromGuest = vm.config != null;
+  # The VM's option would fail on a hypervisor that assertions.nix refuses with a better message.
+  inherit (if fromGuest then microvm else vm) hypervisor;
 
   isDiskOption =
     argument: builtins.match "--?(drive|blockdev|hd[a-d]|disk|rwdisk|block|pmem)" argument != null;
@@ -30,21 +32,20 @@ let
     builtins.match "(.*,)?(read-?only=(on|true)|ro(=true)?|media=cdrom|snapshot=on|discard_writes=on)(,.*)?" value
     != null;
   drivesOf =
-    hypervisor:
-    lib.optionals (hypervisor == "firecracker") microvm.firecracker.extraConfig.drives or [ ];
-  ownDrives = drivesOf vm.hypervisor;
+    name: lib.optionals (name == "firecracker") microvm.firecracker.extraConfig.drives or [ ];
+  ownDrives = drivesOf hypervisor;
   images = map (volume: volume.image) microvm.volumes;
   pathsOf = map (drive: toString drive.path_on_host or "");
   # The writable disks that only the settings of this hypervisor name.
   extraDisksOf =
-    hypervisor:
-    filter (disk: !isReadOnly disk) (disksIn microvm.${hypervisor}.extraArgs or [ ])
+    name:
+    filter (disk: !isReadOnly disk) (disksIn microvm.${name}.extraArgs or [ ])
     ++ lib.subtractLists images (
-      pathsOf (filter (drive: !drive.is_read_only or false) (drivesOf hypervisor))
+      pathsOf (filter (drive: !drive.is_read_only or false) (drivesOf name))
     );
-  unseenDisks = extraDisksOf vm.hypervisor;
+  unseenDisks = extraDisksOf hypervisor;
   overridden = lib.optionals vm.stated.hypervisor (
-    lib.remove vm.hypervisor (import ../lib/hypervisors.nix)
+    lib.remove hypervisor (import ../lib/hypervisors.nix)
   );
   droppedDisks = lib.optionals (ownDrives != [ ]) (lib.subtractLists (pathsOf ownDrives) images);
   unflushed = filter (
@@ -70,14 +71,14 @@ let
       vm.diskMiB > 0;
   hasSocket = if fromGuest then microvm.socket != null else (head vm.runners).canShutdown or true;
   neverShutsDown =
-    elem vm.hypervisor [
+    elem hypervisor [
       "alioth"
       "kvmtool"
       "stratovirt"
     ]
     ||
       hasPrefix "aarch64" vm.system
-      && elem vm.hypervisor [
+      && elem hypervisor [
         "crosvm"
         "firecracker"
       ];
@@ -85,7 +86,7 @@ let
   orStateless = lib.optionalString vm.hasRootVolume " If the VM has no data, set its option stateless = true instead.";
 in
 optional (hasData && neverShutsDown) ''
-  ${vm.hypervisor} cannot ask a guest to shut down on ${vm.system}, ${cutOff}.
+  ${hypervisor} cannot ask a guest to shut down on ${vm.system}, ${cutOff}.
   Use microvm.hypervisor = "qemu" or "cloud-hypervisor".${orStateless}
 ''
 ++ optional (hasData && !neverShutsDown && !hasSocket) ''
@@ -113,7 +114,7 @@ optional (hasData && neverShutsDown) ''
   ++ lib.concatMap (
     other:
     map (disk: ''
-      the guest would lose its disk "${disk}", because ${vm.hypervisor} ignores microvm.${other}.
+      the guest would lose its disk "${disk}", because ${hypervisor} ignores microvm.${other}.
       Declare it in microvm.volumes instead, or remove the VM's option hypervisor.
     '') (extraDisksOf other)
   ) overridden

@@ -236,7 +236,7 @@ let
           description = ''
             Disk space in MiB that a replica's volumes use on its host. If greater than 0, the VM stays on the host that
             has its volumes, unless {option}`volumes` replicates or moves them. If 0, the VM can start on other hosts
-            without its data, so set this option for {option}`runners` that have volumes.
+            without its data. The build fails for {option}`runners` that create an image, until this option is set.
           '';
         };
         kvm = mkOption {
@@ -295,8 +295,8 @@ let
             Guest files and directories, such as host keys and certificates, that are restored wherever the VM next
             starts, before activation and without a volume. Each replica has its own copy. They are saved every minute
             and when the guest stops, and are limited to 28 KiB in total after compression. The cluster's servers store
-            them, readable by root, and {command}`blixard cluster backup` includes them unencrypted. They are deleted when the
-            replica is removed.
+            them, readable by root, and {command}`blixard cluster backup` encrypts them with the cluster secret. They outlive the
+            VM, and a VM of the same name gets them back, until {command}`blixard volume delete-saved-files` deletes them.
           '';
         };
         restart = mkOption {
@@ -527,7 +527,7 @@ in
         VMs that the cluster runs, by name. The option is cluster-wide, so every host that sets it must declare the same
         VMs: a host that declares different VMs replaces them for the whole cluster. A host may omit it if a substituter
         has the runners. A VM that is removed here is stopped and removed from the cluster; its volumes are kept on
-        their host, but its saved files are deleted. If null, this host submits no manifest and the cluster is
+        their host, and its saved files in the cluster. If null, this host submits no manifest and the cluster is
         unchanged. To remove the last VM, set `{ }`.
       '';
     };

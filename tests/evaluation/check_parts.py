@@ -36,7 +36,7 @@ REFUSED = {
     "networks": ("image", 'network = "backend";'),
     "secret /run/secrets/key": ("image", 'credentials.key = "/run/secrets/key";'),
     "pinned host": ("prebuilt", 'host = "alpha";'),
-    "firewall": ("prebuilt", "firewall.allowOutbound = [ ];"),
+    "firewall": ("prebuilt", 'firewall = { allowOutbound = [ ]; addresses = [ "10.0.5.0/24" ]; };'),
     "USB device": ("image", 'image.usb = [ { id = "1234:5678"; } ];'),
     "shares": ("web", 'config.microvm.shares = [ { source = "/srv/a"; mountPoint = "/a"; tag = "a"; proto = "virtiofs"; '
                       'readOnly = true; } ];'),

@@ -217,6 +217,8 @@ proses, kinds, texts = (re.split(r"^```(\w+)\n(.*?)^```$", PAGE, flags=re.MULTIL
 for number, (prose, kind, text) in enumerate(zip(proses, kinds, texts, strict=False)):
     if kind == "text":  # already checked with the preceding commands
         continue
+    if "services.blixard.vms" in text:  # tests/evaluation/examples.nix evaluates it
+        continue
     title = re.findall(r"^#+ (.*)$", "".join(proses[: number + 1]), re.MULTILINE)[-1]
     with subtest(f"{title}: {text.splitlines()[0]}"):
         follow(prose)
