@@ -40,6 +40,8 @@ def report(hosts: list[Host], known: Errors, timeout: int, vms: list[str] | None
                       f"to replace it, run `blixard apply {declared_path(hosts[0])}`")
     if any(code in FAILED_UPDATES for code, _ in errors_of(status)):
         raise Failure(f"{done}, but the update of a VM has failed", "follow the hints in the status")
+    if held := held_updates(status):
+        raise Failure(f"{done}, but the update of {printable(', '.join(held))} waits", printable("; ".join(held.values())))
     if not is_ready(status, hosts, known):
         raise Failure(f"{done}, but the cluster is still updating or not healthy",
                       "follow the hints in its status; to wait longer, use --timeout")
@@ -159,8 +161,19 @@ def update_states(status: Table) -> set[str]:
     return {update["state"] for update in status.get("updates", []) if update["vm"] in started}
 
 
+def held_updates(status: Table) -> dict[str, str]:
+    """Returns why each update waits that the cluster holds back, such as one that would drop a root volume."""
+    waiting = [update for update in status.get("updates", []) if update["state"] == "waiting"]
+    return {update["vm"]: update["reason"] for update in waiting if update.get("reason")}
+
+
 def has_ended(status: Table, hosts: list[Host], known: Errors) -> bool:
-    return bool(update_states(status) & {"halted", "returned"}) or is_ready(status, hosts, known)
+    # The new replicas of an update that is held back stay pending, so only the other VMs are awaited.
+    held = held_updates(status)
+    instances = [instance for instance in status.get("vms", []) if instance["name"] not in held]
+    problems = [each for each in status.get("problemDetails", []) if vm_of(each["subject"]) not in held]
+    others = status | {"vms": instances, "problemDetails": problems}
+    return bool(update_states(status) & {"halted", "returned"}) or is_ready(others, hosts, known)
 
 
 def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:

@@ -7,19 +7,19 @@ import unittest
 from types import SimpleNamespace
 from unittest import mock
 
-from outcome import errors_of, report, wait_for_status
+from outcome import errors_of, has_ended, report, wait_for_status
 from remote import Failure
 
 SUBJECT = {"kind": "instance", "name": "web-0"}
 
 
-def conclude(current="own", state="running", update=None, error=None, vms=None):
+def conclude(current="own", state="running", update=None, error=None, vms=None, reason=None):
     """Reports on a cluster that had the same status before the deployment."""
     status = {
         "cluster": {"quorum": True},
         "nodes": [{"name": "alpha"}],
         "vms": [{"name": "web", "instance": "web-0", "state": state}],
-        "updates": [{"vm": "web", "state": update}] if update else [],
+        "updates": [{"vm": "web", "state": update, "reason": reason}] if update else [],
         "problemDetails": [{"code": error, "subject": SUBJECT, "severity": "error"}] if error else [],
     }
     responses = {"status": status, "manifest": {"heads": [{"hash": "own"}, {"hash": current}]},
@@ -51,6 +51,20 @@ class Outcomes(unittest.TestCase):
         conclude(update="on-restart")
         conclude(update="going", state="stopped")
         self.assertRaisesRegex(Failure, "still updating", conclude, update="going")
+
+    def test_an_update_that_is_held_back_fails_once_the_other_vms_are_ready(self):
+        conclude(update="waiting")
+        self.assertRaisesRegex(Failure, "update of web waits", conclude, update="waiting", reason="it drops a volume")
+
+        def has_ended_with(state):
+            vms = [{"name": "web", "instance": "web-0", "state": "pending"},
+                   {"name": "db", "instance": "db-0", "state": state}]
+            status = {"cluster": {"quorum": True}, "nodes": [], "vms": vms,
+                      "updates": [{"vm": "web", "state": "waiting", "reason": "it drops a volume"}],
+                      "problemDetails": [{"code": "instance-pending", "subject": SUBJECT, "severity": "error"}]}
+            return has_ended(status, [], set())
+
+        self.assertEqual([has_ended_with("starting"), has_ended_with("running")], [False, True])
 
     def test_the_manifest_of_the_hosts_must_be_current(self):
         self.assertRaisesRegex(Failure, "another manifest", conclude, current="other")
