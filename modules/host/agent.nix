@@ -284,6 +284,7 @@ in
     users.users.blixard-vm = mkIf (settings.vms.user == "blixard-vm") {
       isSystemUser = true;
       inherit (settings.vms) group;
+      extraGroups = [ "kvm" ];
       description = "Blixard's hypervisors";
     };
 

@@ -66,6 +66,9 @@ pub struct Node {
     /// Directory for the WAL, the store and the VMs' working directories.
     #[serde(default = "default_data_dir", deserialize_with = "absolute")]
     pub data_dir: PathBuf,
+    /// Whether volumes may be created in memory.
+    #[serde(default)]
+    pub allow_volatile_data: bool,
     /// Directory for files that do not survive a reboot: the API socket and the launcher's input files.
     #[serde(default = "default_run_dir", deserialize_with = "absolute")]
     pub run_dir: PathBuf,
@@ -290,7 +293,7 @@ impl Default for Reserve {
 
 impl Default for Vms {
     fn default() -> Self {
-        Self { user: "blixard-vm".to_owned(), group: "kvm".to_owned(), bridge: None }
+        Self { user: "blixard-vm".to_owned(), group: "blixard-vm".to_owned(), bridge: None }
     }
 }
 
