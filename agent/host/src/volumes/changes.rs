@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use blixard_sys::amounts::size;
 
 use crate::runner::Runner;
-use crate::runner::declared_volumes::{DeclaredVolume, find};
+use crate::runner::declared_volumes::{DeclaredVolume, find, locate};
 use crate::shell::word;
 
 /// A runner, and the `diskMiB` of its VM.
@@ -66,6 +66,7 @@ fn compare(before: &[DeclaredVolume], after: &[DeclaredVolume], is_listed: bool)
     let mut removed: Vec<_> = before.iter().filter(|old| find(after, &old.image).is_none()).collect();
     let added = after.iter().filter(|new| find(before, &new.image).is_none()).count();
     let has_removed = !removed.is_empty();
+    let has_removed_unmounted = removed.iter().any(|old| old.mount_point.is_none());
     let exchanged = if removed.len() == 1 && added == 1 { Some(removed[0]) } else { None };
 
     let mut changes = Vec::new();
@@ -77,13 +78,16 @@ fn compare(before: &[DeclaredVolume], after: &[DeclaredVolume], is_listed: bool)
 
         let name = word(&new.image);
         let is_checked = is_listed && new.is_local() && !new.read_only;
+        let may_be_renamed = if new.is_root() { has_removed_unmounted } else { has_removed };
         if let Some(old) = renamed_from(new, before, exchanged) {
             removed.retain(|other| other.image != old.image);
             let effect = if is_checked && old.is_local() { "the VM does not start" } else { "the VM lacks its data" };
             changes.push(format!("volume {} is renamed to {name}: {effect} until you move the file", word(&old.image)));
             changes.extend(resized(old, new, is_listed));
-        } else if is_checked && has_removed {
+        } else if is_checked && may_be_renamed {
             changes.push(format!("volume {name} is added: the VM does not start until you confirm it with `touch`"));
+        } else if let Some((old, path)) = hidden_by(new, before) {
+            changes.push(format!("volume {name} is added, and hides what {} has in {}", word(&old.image), word(path)));
         } else {
             changes.push(format!("volume {name} is added"));
         }
@@ -125,6 +129,12 @@ fn renamed_from<'a>(
     }
     // Two different mount points show that the volumes are unrelated.
     exchanged.filter(|old| old.mount_point.is_none() || new.mount_point.is_none())
+}
+
+/// Returns the earlier volume that has the directory at which `new` is mounted, and that directory.
+fn hidden_by<'a>(new: &'a DeclaredVolume, before: &'a [DeclaredVolume]) -> Option<(&'a DeclaredVolume, &'a str)> {
+    let path = new.mount_point.as_deref()?;
+    Some((locate(before, path)?.0, path))
 }
 
 fn resized(old: &DeclaredVolume, new: &DeclaredVolume, is_listed: bool) -> Option<String> {
@@ -203,6 +213,14 @@ mod tests {
             (
                 vec![volume("data.img", 8, "/log"), volume("logs.img", 8, "/var")],
                 "the data in data.img moves from /var to /log; the data in logs.img moves from /log to /var",
+            ),
+            (
+                vec![data.clone(), logs.clone(), volume("db.img", 8, "/var/db")],
+                "volume db.img is added, and hides what data.img has in /var/db",
+            ),
+            (
+                vec![data.clone(), volume("root.img", 8, "/")],
+                "volume root.img is added; volume logs.img is removed, and its file is kept",
             ),
             (vec![data.clone(), logs, volume("new.img", 8, "/new")], "volume new.img is added"),
             (

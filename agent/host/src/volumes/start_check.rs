@@ -148,7 +148,15 @@ impl VolumeDir {
             // An operator confirms a new, empty volume by creating its file.
             let starts_empty = is_absent(&directory.join(&volume.image)) && !volume.read_only;
             let replaced = earlier.iter().find(|old| old.image != volume.image && old.shares_mount_point(volume));
-            let old_name = replaced.map(|old| &old.image).or(unused.first().copied());
+            // A guest gets a root volume without declaring one, so the file of a removed volume must not keep it from
+            // starting. Only a volume without a known mount point may have been its root.
+            let unused_name = if volume.is_root() && note.declared.is_some() && !is_lost {
+                let unmounted = earlier.iter().find(|old| old.mount_point.is_none() && unused.contains(&&old.image));
+                unmounted.map(|old| &old.image)
+            } else {
+                unused.first().copied()
+            };
+            let old_name = replaced.map(|old| &old.image).or(unused_name);
 
             if starts_empty && let Some(old_name) = old_name {
                 return Err(self.renamed(name, old_name, &volume.image, !is_lost));

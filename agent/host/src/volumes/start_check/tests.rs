@@ -123,6 +123,14 @@ fn a_new_volume_needs_confirmation_only_beside_an_unused_image() {
 }
 
 #[test]
+fn a_new_root_volume_waits_only_for_an_earlier_root() {
+    let host = Host::after(&[("a.img", "/a"), ("old.img", "/old"), ("older.img", "/older")]);
+    assert_eq!(host.start(&[("a.img", "/a"), ("old.img", "/old")]), "started");
+    assert_eq!(host.start(&[("a.img", "/a"), ("root.img", "/")]), "started");
+    assert_has(&host.start(&[("a.img", "/a"), ("other.img", "/")]), "`mv root.img other.img`");
+}
+
+#[test]
 fn a_declared_image_that_is_gone_or_emptied_blocks_the_start() {
     let volumes = [("a.img", "/a"), ("b", "/b")];
     let host = Host::after(&volumes);
