@@ -34,7 +34,8 @@ in
     default = { };
     example.media = [ "cache.img" ];
     description = ''
-      Images that this host's backups leave out, by the name of their VM. A restore keeps their current data. They are still
+      Images that this host's backups leave out, by the name of their VM. A backup that lacks any other volume fails, so list
+      passed-through disks and images outside the VM's directory by their path. A restore keeps their current data. They are still
       replicated, moved and included in snapshots. Set it on every host that can run the VM. A change restarts no VM.
     '';
   };

@@ -21,6 +21,10 @@ let
   hasDirectory = backups.directory != null;
   hasRestic = backups.restic.enable;
 
+  systemCalls = [
+    "@system-service"
+    "~@privileged @resources"
+  ];
   scheduled = description: arguments: {
     inherit description;
     after = [ "blixard.service" ];
@@ -39,10 +43,7 @@ let
       PrivateDevices = true;
       PrivateNetwork = true;
       RestrictAddressFamilies = [ "AF_UNIX" ];
-      SystemCallFilter = [
-        "@system-service"
-        "~@privileged @resources"
-      ];
+      SystemCallFilter = systemCalls;
     };
   };
 
@@ -89,8 +90,13 @@ let
             "-/run/blixard/volume-jobs"
             cfg.settings.node.data_dir
           ];
-          # Volumes belong to the VM user.
-          CapabilityBoundingSet = "CAP_DAC_OVERRIDE";
+          # Volumes belong to the VM user, as whom the command opens any that is a link.
+          CapabilityBoundingSet = [
+            "CAP_DAC_OVERRIDE"
+            "CAP_SETGID"
+            "CAP_SETUID"
+          ];
+          SystemCallFilter = systemCalls ++ [ "@setuid" ];
           IOSchedulingClass = "idle";
           Nice = 10;
           ProtectHome = false;
@@ -123,8 +129,9 @@ in
       example = "/mnt/backup";
       description = ''
         Directory to which the volumes of this host's VMs are backed up, or null for none. It must exist. If it is below
-        a mount point, that file system is mounted first. Backups are written as root. Scratch volumes, passed-through
-        disks, shares and volumes on shared storage are not backed up.
+        a mount point, that file system is mounted first. Backups are written as root. Scratch volumes, shares and
+        volumes on shared storage are not backed up. A backup fails if it lacks any other volume, such as a passed-through
+        disk, unless {option}`exclude` lists that.
       '';
     };
     incremental = mkOption {

@@ -31,6 +31,7 @@ pub mod dedicated;
 pub mod label;
 mod links;
 pub mod lock;
+mod missing;
 pub mod mounts;
 pub mod note;
 pub mod orderly_stop;

@@ -73,6 +73,13 @@ pub enum JobError {
          `blixard explain {0}` that it has started"
     )]
     KilledAfterReplacement(InstanceId),
+    #[error(
+        "the backup lacks {lacking}; the other volumes were saved in {location}, and no older backup was removed\nhint: \
+         put a missing image back, or restore it; to back up the VM without a volume, list that in \
+         services.blixard.backups.exclude.{vm}",
+        vm = .instance.vm
+    )]
+    PartialBackup { instance: InstanceId, lacking: String, location: String },
     #[error("this host's agent does not know the operation or its target\nhint: check its version and configuration")]
     Unsupported,
     #[error(

@@ -25,6 +25,7 @@ mod disks;
 mod exposures;
 mod guests;
 mod images;
+mod missing;
 mod runs;
 mod set_aside;
 mod thaw;
@@ -170,6 +171,7 @@ impl Findings {
         let mut problems = set_aside::problems(&context.host, &directories);
         problems.extend(backups::problems(context, jobs, targets));
         problems.extend(declared::problems(context));
+        problems.extend(missing::problems(context));
         Self { problems, set_aside: set_aside::copies(&directories) }
     }
 }

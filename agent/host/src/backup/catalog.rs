@@ -52,6 +52,9 @@ pub struct BackupMetadata {
     /// Present if each image is a directory of pieces, which other backups may share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incremental: Option<Incremental>,
+    /// Why each volume that was not excluded is not among `images`. A backup with any has failed, and is partial.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lacking: BTreeMap<String, String>,
 }
 
 /// How an incremental backup was made.
@@ -75,6 +78,16 @@ impl BackupMetadata {
 
     pub fn volume_ids(&self) -> BTreeSet<VolumeId> {
         self.images.keys().map(|image| self.id_of(image)).filter(|id| !id.is_small_disk()).collect()
+    }
+
+    pub fn is_partial(&self) -> bool {
+        !self.lacking.is_empty()
+    }
+
+    /// Lists the volumes that a partial backup lacks, each with the reason.
+    pub fn describe_lacking(&self) -> String {
+        let each = self.lacking.iter().map(|(image, reason)| format!("{image:?} ({})", reason.escape_debug()));
+        each.take(MAX_LISTED).collect::<Vec<_>>().join(", ")
     }
 
     pub fn total_bytes(&self) -> u64 {
@@ -168,6 +181,11 @@ impl Backup<'_> {
 }
 
 impl Entry {
+    /// Returns the metadata of a backup that lacks a volume.
+    pub fn partial(&self) -> Option<&BackupMetadata> {
+        self.metadata.as_ref().ok().filter(|metadata| metadata.is_partial())
+    }
+
     pub fn new(name: String, metadata: BackupMetadata) -> Self {
         Self { name, sequence: metadata.sequence, metadata: Ok(metadata) }
     }
@@ -191,6 +209,11 @@ pub enum ChoiceError {
         .latest.join(", ")
     )]
     Ambiguous { location: String, latest: Vec<String> },
+    #[error(
+        "the latest backup, {name}, lacks {image:?}\nhint: select one with --at; {earlier} is the last with that volume, \
+         and a restore of {name} after it brings the other volumes up to date"
+    )]
+    Partial { name: String, image: String, earlier: String },
 }
 
 fn available(names: &[String]) -> String {
@@ -280,7 +303,7 @@ impl Catalog {
     /// of volumes that an operator has `replaced` by a restore are not meant, nor are those of a copy outside `cluster`.
     ///
     /// # Errors
-    /// `NotFound`, `Damaged`, `Ambiguous`.
+    /// `NotFound`, `Damaged`, `Ambiguous`, `Partial`.
     pub fn choose(
         &self,
         name: Option<&str>,
@@ -312,6 +335,14 @@ impl Catalog {
         if rivals.len() > 1 {
             let described = rivals.iter().take(MAX_LISTED).map(|rival| rival.describe(cluster)).collect();
             return Err(ChoiceError::Ambiguous { location: self.location.clone(), latest: described });
+        }
+
+        // The volume would start empty, or be out of step with the others, although the target has its data.
+        for image in latest.metadata.lacking.keys() {
+            if let Some(earlier) = candidates.iter().rfind(|backup| backup.metadata.images.contains_key(image)) {
+                let name = latest.name.to_owned();
+                return Err(ChoiceError::Partial { name, image: image.clone(), earlier: earlier.name.to_owned() });
+            }
         }
         Ok(latest)
     }

@@ -47,6 +47,8 @@ impl Operation<'_> {
 
     /// Adds a backup to the `catalog` of an open target. A failure to record it is a warning.
     ///
+    /// If a volume cannot be copied, the result is [partial](Entry::partial), which the caller must report as a failure.
+    ///
     /// # Errors
     /// No backup was made, or none that can be restored.
     pub fn back_up(&self, store: &mut dyn Store, catalog: &Catalog) -> Result<Made, OperationError> {
@@ -119,7 +121,10 @@ impl Operation<'_> {
     fn record_made(&self, store: &dyn Store, catalog: &Catalog, made: &Entry) -> Result<Note, OperationError> {
         let Entry { name, sequence, .. } = made;
         self.update_note(|note| {
-            note.record_backup(self.target, self.now);
+            // A partial backup has failed, so it neither ends that problem nor postpones the deadline.
+            if made.partial().is_none() {
+                note.record_backup(self.target, self.now);
+            }
             let history = &mut note.backups;
             history.sequence = *sequence;
             if is_verified(made) == Some(true) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::catalog::Backup;
 use super::error::OperationError;
+use super::left_out::LeftOut;
 use super::operation::Operation;
 use super::restore::Role;
 
@@ -15,7 +16,9 @@ impl Operation<'_> {
         let name = self.instance.to_string();
         let Ok(Some(images)) = self.volumes.images(&name) else { return false };
         let note = self.volumes.read_note(&name).unwrap_or_default();
-        !images.is_empty() && images.iter().chain(note.used_images()).all(|image| self.excluded.contains(image))
+        !images.is_empty()
+            && images.iter().all(|image| self.excluded.contains(image))
+            && LeftOut::find(&self.volumes.path(&name), &note, &images, self.excluded).volumes.is_empty()
     }
 
     /// Records that there was nothing to back up, so that no backup is overdue or counts as made.

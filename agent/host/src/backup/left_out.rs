@@ -1,10 +1,11 @@
-//! Finds the volumes of an instance that a backup or snapshot does not contain, so that it can name them.
+//! Finds the volumes of an instance that a backup or snapshot does not contain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
+use crate::runner::{Runner, declared_volumes};
 use crate::volumes::cleanup::RUNTIME_DISKS;
 use crate::volumes::dedicated::is_reserved;
 use crate::volumes::is_image;
@@ -14,35 +15,79 @@ use crate::volumes::note::Note;
 const MAX_DEPTH: usize = 3;
 const MAX_ENTRIES: usize = 1000;
 
-/// Returns a warning for each volume in or beyond `directory` that is neither among `images` nor `excluded`, and
-/// for each exclusion that matches nothing.
-pub fn warnings(directory: &Path, note: &Note, images: &BTreeSet<String>, excluded: &[String]) -> Vec<String> {
-    let mut reasons = reasons_to_leave_out(directory, note);
+const ELSEWHERE: &str = "it is hidden, or not directly in the instance's directory";
 
-    let mut warnings = Vec::new();
-    for image in excluded {
-        if reasons.remove(image).is_none() && !directory.join(image).exists() {
-            warnings.push(format!("backups.exclude lists {image:?}, but the VM has no such volume"));
+/// What a copy of an instance's images does not contain, apart from the excluded volumes.
+#[derive(Debug, Default)]
+pub struct LeftOut {
+    /// The volumes that have or had data of the guest, each with the reason.
+    pub volumes: BTreeMap<String, &'static str>,
+    /// The files that may be volumes or have not been created yet, and the exclusions that match nothing.
+    pub warnings: Vec<String>,
+}
+
+impl LeftOut {
+    /// Finds the volumes in or beyond `directory` that are neither among `images` nor `excluded`.
+    pub fn find(directory: &Path, note: &Note, images: &BTreeSet<String>, excluded: &[String]) -> Self {
+        let mut reasons = reasons_to_leave_out(directory, note);
+        let mut found = Self::default();
+        for image in excluded {
+            if reasons.remove(image).is_none() && !directory.join(image).exists() {
+                found.warnings.push(format!("backups.exclude lists {image:?}, but the VM has no such volume"));
+            }
         }
-    }
+        reasons.retain(|image, _| !images.contains(image));
 
-    reasons.retain(|image, _| !images.contains(image));
-    warnings.extend(reasons.into_iter().map(|(image, reason)| format!("{image:?} was left out, because {reason}")));
-    warnings
+        let lost = note.lost_images(|image| !images.contains(image) && !excluded.iter().any(|other| other == image));
+        for image in lost {
+            reasons.remove(&image);
+            found.volumes.insert(image, "it is missing");
+        }
+
+        for (image, reason) in reasons {
+            if is_out_of_reach(directory, &image) && is_used(note, &image) {
+                found.volumes.insert(image, reason);
+            } else {
+                found.warnings.push(warning(&image, reason));
+            }
+        }
+        found
+    }
+}
+
+pub fn warning(image: &str, reason: &str) -> String {
+    format!("{image:?} was left out, because {reason}")
+}
+
+fn is_top_level_and_visible(image: &str) -> bool {
+    !image.contains('/') && !image.starts_with('.')
+}
+
+/// Returns whether a backup cannot contain `image`, whatever the guest has written to it.
+fn is_out_of_reach(directory: &Path, image: &str) -> bool {
+    let path = directory.join(image);
+    !is_top_level_and_visible(image) || path.symlink_metadata().is_ok() && !path.is_file()
+}
+
+/// Returns whether the runner of the last start gives `image` to its guest.
+fn is_used(note: &Note, image: &str) -> bool {
+    match &note.declared {
+        Some(declared) => declared_volumes::find(declared, image).is_some_and(|volume| !volume.read_only),
+        None => note.runner.as_ref().is_some_and(|runner| Runner::of(runner).script().mentions(image)),
+    }
 }
 
 /// Returns the instance's possible volumes, each with the reason that applies if a backup does not contain it.
 fn reasons_to_leave_out(directory: &Path, note: &Note) -> BTreeMap<String, &'static str> {
     let mut reasons = BTreeMap::new();
-    let elsewhere = "it is hidden, or not directly in the instance's directory";
     match &note.declared {
         Some(declared) => {
             // A read-only volume holds no data of the guest.
             for volume in declared.iter().filter(|volume| !volume.read_only) {
-                reasons.insert(volume.image.clone(), elsewhere);
+                reasons.insert(volume.image.clone(), ELSEWHERE);
             }
         }
-        None => reasons.extend(nested_images(directory).into_iter().map(|image| (image, elsewhere))),
+        None => reasons.extend(nested_images(directory).into_iter().map(|image| (image, ELSEWHERE))),
     }
 
     // Earlier volumes and symlinks may be volumes too.
@@ -58,12 +103,17 @@ fn reasons_to_leave_out(directory: &Path, note: &Note) -> BTreeMap<String, &'sta
 
     // The file itself may show a more specific reason.
     for image in candidates {
-        let is_top_level_and_visible = !image.contains('/') && !image.starts_with('.');
+        if !is_top_level_and_visible(&image) {
+            reasons.entry(image).or_insert(ELSEWHERE);
+            continue;
+        }
         let reason = match fs::metadata(directory.join(&image)) {
             Ok(file) if file.file_type().is_block_device() => "it is a block device",
-            Ok(file) if file.is_file() && (file.len() == 0 || is_top_level_and_visible) => "it holds no volume yet",
+            Ok(file) if file.is_file() => "it holds no volume yet",
             Ok(_) => continue,
-            Err(_) => "it is missing",
+            // A job cannot see devices.
+            Err(_) if directory.join(&image).is_symlink() => "it is a link to a device, or to a missing file",
+            Err(_) => "it does not exist",
         };
         reasons.insert(image, reason);
     }
@@ -100,7 +150,7 @@ mod tests {
     use crate::runner::tests::volume;
 
     #[test]
-    fn volumes_outside_the_backup_are_named_with_or_without_a_list() {
+    fn only_a_volume_in_use_is_lacking_and_any_other_is_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         for file in ["data.img", "disks/a.img", "disks/notes.txt", ".scratch/0.img"] {
             crate::run_dir::write_bytes(&dir.path().join(file), b"data").unwrap();
@@ -108,12 +158,14 @@ mod tests {
         symlink("/unmounted/big.img", dir.path().join("big.img")).unwrap();
         symlink("/proc/self/fd/100", dir.path().join("credentials.disk")).unwrap();
         let named = |declared| {
-            let warnings =
-                warnings(dir.path(), &Note { declared, ..Note::default() }, &["data.img".to_owned()].into(), &[]);
-            warnings.iter().map(|warning| warning.split('"').nth(1).unwrap().to_owned()).collect::<Vec<_>>()
+            let note = Note { declared, ..Note::default() };
+            let LeftOut { volumes, warnings } = LeftOut::find(dir.path(), &note, &["data.img".to_owned()].into(), &[]);
+            let warned: Vec<_> = warnings.iter().map(|warning| warning.split('"').nth(1).unwrap()).collect();
+            [Vec::from_iter(volumes.into_keys()).join(" "), warned.join(" ")]
         };
-        assert_eq!(named(None), ["big.img", "disks/a.img"]);
-        let declared = ["data.img", "/dev/null"].map(|image| volume(image, 1, "/var"));
-        assert_eq!(named(Some(declared.into())), ["/dev/null", "big.img"]);
+        assert_eq!(named(None), ["", "big.img disks/a.img"]);
+        let declared =
+            ["data.img", "/dev/sdz", "big.img", "disks/a.img", "new.img"].map(|image| volume(image, 1, "/var"));
+        assert_eq!(named(Some(declared.into())), ["/dev/sdz big.img disks/a.img", "new.img"]);
     }
 }

@@ -10,7 +10,7 @@ use super::capture::{Capture, Purpose, open_images};
 use super::catalog::{BackupMetadata, Entry};
 use super::error::OperationError;
 use super::guest::{GuestControl, RunState};
-use super::left_out;
+use super::left_out::{self, LeftOut};
 use super::targets::Store;
 use crate::confinement::links::LinkError;
 use crate::volumes::VolumeDir;
@@ -111,7 +111,12 @@ impl Operation<'_> {
         if let Some(link) = absent.map(|image| directory.join(image)).find(|path| policy.is_stray(path)) {
             return Err(OperationError::ReplacedByLink(link));
         }
-        let mut warnings = left_out::warnings(&directory, &note, &images, excluded);
+        let LeftOut { volumes: mut lacking, mut warnings } = LeftOut::find(&directory, &note, &images, excluded);
+        // A rollback keeps whatever a snapshot lacks, and an update must not wait for a snapshot of a device.
+        if purpose == Purpose::Snapshot {
+            warnings
+                .extend(std::mem::take(&mut lacking).iter().map(|(image, reason)| left_out::warning(image, reason)));
+        }
 
         let files = open_images(self.volumes, self.instance, &images, self.guest)?;
         store.ensure_space(&files.values().collect::<Vec<_>>())?;
@@ -145,6 +150,7 @@ impl Operation<'_> {
             cluster: None,
             incremental: None,
             generation,
+            lacking: lacking.into_iter().map(|(image, reason)| (image, reason.to_owned())).collect(),
         };
         describe(&mut metadata);
 

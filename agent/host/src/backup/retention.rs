@@ -56,11 +56,16 @@ impl Operation<'_> {
         let history = &note.backups;
         let own = all.filtered(|metadata| self.owns(metadata, &note));
 
-        // Neither a damaged nor an unverified backup counts towards `keep`.
+        // The earlier backups may have the only copies of a volume that is missing now.
+        if own.entries().last().is_some_and(|entry| entry.partial().is_some()) {
+            return Ok(Vec::new());
+        }
+
+        // No damaged, unverified or partial backup counts towards `keep`.
         let damaged = known_damaged(history, store, &own);
         let mut doubtful = damaged.clone();
         for backup in own.backups() {
-            if self.is_unverified_in(history, store, backup.name) {
+            if backup.metadata.is_partial() || self.is_unverified_in(history, store, backup.name) {
                 doubtful.insert(backup.name.to_owned());
             }
         }
@@ -103,6 +108,12 @@ impl Operation<'_> {
         }
         if !surplus.is_empty() {
             let kept = store.kept_by_policy(&candidates, self.progress)?;
+            surplus.retain(|name| !kept.contains(name));
+        }
+        // A partial backup must not take the place of a complete one as the backup of its week or month.
+        if !surplus.is_empty() && candidates.iter().any(|backup| backup.metadata.is_partial()) {
+            let complete: Vec<_> = candidates.iter().copied().filter(|backup| !backup.metadata.is_partial()).collect();
+            let kept = store.kept_by_policy(&complete, self.progress)?;
             surplus.retain(|name| !kept.contains(name));
         }
 

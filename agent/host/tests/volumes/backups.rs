@@ -172,17 +172,16 @@ fn a_backup_without_its_image_does_not_count_even_before_a_verification() {
 }
 
 #[test]
-fn a_missing_volume_is_named_and_its_last_backup_stays() {
+fn a_backup_without_any_volume_fails_and_a_restore_names_one_that_starts_empty() {
     let (_dir, host) = new_host();
     host.write("logs.img", "logs");
     let both = host.back_up("data", 1);
     fs::remove_file(host.path("logs.img")).unwrap();
-    let made = host.back_up_to(&mut host.store(), 1).unwrap();
-    assert!(made.warnings[0].contains("logs.img"), "{made:?}");
+    let partial = host.back_up("data", 1);
     fs::remove_file(host.path("data.img")).unwrap();
     assert!(matches!(host.back_up_to(&mut host.store(), 1), Err(OperationError::NoVolumes(_))));
-    assert_eq!(host.names(&host.store()), [both, made.entry.name]);
-    let warnings = host.restore(None).unwrap();
+    assert_eq!(host.names(&host.store()), [both.as_str(), partial.as_str()]);
+    let warnings = host.restore(Some(&partial)).unwrap();
     assert_eq!(warnings, [r#""logs.img" is neither restored nor on this host, so it has no data"#]);
 }
 

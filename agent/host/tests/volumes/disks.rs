@@ -65,7 +65,7 @@ fn as_root_a_volume_that_a_hypervisor_has_replaced_by_a_link_fails_the_backup() 
         assert_eq!(host.names(&host.store()), [whole]);
 
         fs::remove_file(host.path("logs.img")).unwrap();
-        let warnings = host.back_up_to(&mut host.store(), 1).unwrap().warnings;
-        assert!(warnings.iter().any(|warning| warning.contains("it is missing")), "{warnings:?}");
+        let made = host.back_up_to(&mut host.store(), 1).unwrap();
+        assert!(made.entry.partial().is_some(), "{made:?}");
     }
 }

@@ -9,6 +9,7 @@ mod host;
 mod incremental;
 mod interleaved;
 mod mounted;
+mod partial;
 mod qemu;
 mod released;
 mod repository;

@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::faults::{Fault, child_root, run_child};
 use crate::host::{Host, STAGING, new_host, volumes};
+use crate::partial::assert_partial_backups_displace_none;
 use crate::repository::{TestRepository, corrupt};
 
 /// Starts a backup of plain restic, which holds a lock until it is killed.
@@ -27,6 +28,12 @@ fn hold_lock(repository: &TestRepository) -> Child {
 
 fn retain_one(host: &Host, repository: &TestRepository) -> Result<usize, OperationError> {
     host.operation().apply_retention(&mut repository.store(host), NonZeroUsize::MIN)
+}
+
+#[test]
+fn a_partial_backup_removes_none_and_does_not_count_later() {
+    let (dir, host) = new_host();
+    assert_partial_backups_displace_none(&host, &mut TestRepository::new(dir.path()).store(&host));
 }
 
 #[test]

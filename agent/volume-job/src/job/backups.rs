@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_daemon::config::Backups;
-use blixard_host::backup::catalog::Catalog;
+use blixard_host::backup::catalog::{Catalog, Entry};
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::{OperationError, REPAIR_HINT};
 use blixard_host::backup::operation::{Made, Operation};
@@ -96,9 +96,17 @@ impl Job {
             return Ok(Outcome { message, ..Outcome::default() });
         }
         let (mut target, Made { entry, mut warnings }) = self.back_up_with_retries()?;
+        let mut location = target.store.location_of(&entry.name);
+        if !location.ends_with(&entry.name) {
+            location = format!("{location} as {}", entry.name);
+        }
+        if let Some(metadata) = entry.partial() {
+            self.recorder.update(|record| record.job.warnings = warnings)?;
+            let lacking = metadata.describe_lacking();
+            return Err(JobError::PartialBackup { instance: self.instance.clone(), lacking, location });
+        }
+
         warnings.extend(self.try_retention(&mut target));
-        let location = target.store.location_of(&entry.name);
-        let name = if location.ends_with(&entry.name) { String::new() } else { format!(" as {}", entry.name) };
         let directory = self.volumes.path(&self.instance.to_string());
         let mut excluded = target.operation.excluded.to_vec();
         excluded.retain(|image| directory.join(image).exists());
@@ -106,7 +114,7 @@ impl Job {
             [] => String::new(),
             images => format!(", without {}", images.join(", ")),
         };
-        let message = format!("{} was backed up to {location}{name}{without}", self.instance);
+        let message = format!("{} was backed up to {location}{without}", self.instance);
         Ok(Outcome { message, warnings, backups: self.describe(&target, vec![(entry, None)]) })
     }
 
@@ -201,7 +209,9 @@ impl Job {
             .count();
         let unchecked =
             format!("only the sizes of {} from a release without checksums were checked", count(old, "backup"));
-        let warnings = self.mount_warning(&*target.store).into_iter().chain((old > 0).then_some(unchecked)).collect();
+        let mut warnings = Vec::from_iter(self.mount_warning(&*target.store));
+        warnings.extend((old > 0).then_some(unchecked));
+        warnings.extend(verdicts.iter().filter_map(|(entry, _)| partial_warning(entry)));
         let damage = |(entry, damage): &Verdict| Some(format!("{} ({})", entry.name, damage.as_ref()?));
         let damaged: Vec<_> = verdicts.iter().filter_map(damage).collect();
         let message = match count(verdicts.len(), "backup") {
@@ -213,6 +223,11 @@ impl Job {
         }
         Ok(Outcome { message, warnings, backups: self.describe(&target, verdicts) })
     }
+}
+
+/// Returns a warning if a backup lacks a volume.
+pub(super) fn partial_warning(entry: &Entry) -> Option<String> {
+    Some(format!("{} lacks {}", entry.name, entry.partial()?.describe_lacking()))
 }
 
 fn backups_to_keep(backups: &Backups, spec: &proto::VolumeJobSpec, local: &LocalOptions) -> Option<NonZeroUsize> {

@@ -16,7 +16,7 @@ use blixard_model::types::StorePath;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 
-use super::backups::Target;
+use super::backups::{Target, partial_warning};
 use super::{BRIEF_WAIT, Job, JobError, Outcome};
 
 /// Returns whether an operation needs exclusive use of the volumes, and may leave something behind if it is killed.
@@ -111,8 +111,10 @@ impl Job {
     }
 
     fn list(&self, target: &Target<'_>) -> Result<Outcome, JobError> {
-        let backups = self.describe(target, target.operation.list(&*target.store)?);
+        let verdicts = target.operation.list(&*target.store)?;
         let mut warnings = Vec::from_iter(self.mount_warning(&*target.store));
+        warnings.extend(verdicts.iter().filter_map(|(entry, _)| partial_warning(entry)));
+        let backups = self.describe(target, verdicts);
         if target.operation.target.is_some() && !self.volumes.path(&self.instance.to_string()).exists() {
             warnings.push(format!(
                 "{} does not have these volumes, so it may not know that a backup is damaged; `blixard volume verify` \

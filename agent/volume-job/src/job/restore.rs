@@ -19,7 +19,7 @@ use blixard_proto::state::{
     InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeOperation, VolumeState, copy_date,
 };
 
-use super::backups::Target;
+use super::backups::{Target, partial_warning};
 use super::restart::StartAt;
 use super::{Job, JobError, Outcome};
 
@@ -46,6 +46,7 @@ impl Job {
         }
         if self.spec.operation() == Some(VolumeOperation::PlanRestore) {
             warnings.extend(operation.exclusion_warnings(chosen, role));
+            warnings.extend(catalog.get(chosen.name).and_then(partial_warning));
         }
 
         let verdicts = catalog.get(chosen.name).map(|entry| target.operation.known_verdict(&*target.store, entry));

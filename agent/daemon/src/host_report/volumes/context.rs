@@ -7,7 +7,7 @@ use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
 use blixard_model::command::InstancePhase;
 use blixard_model::replication::Fate;
-use blixard_model::types::{InstanceId, NodeId, StorePath};
+use blixard_model::types::{Generation, InstanceId, NodeId, StorePath};
 
 /// A copy of the relevant cluster state, so that files are read without blocking the state.
 pub struct Context {
@@ -17,6 +17,8 @@ pub struct Context {
     pub instances: Vec<InstanceId>,
     /// Those of `instances` that have started here with their current declaration.
     pub started: Vec<StartedInstance>,
+    /// The instances whose only volumes are here, with their generation. The relay watches those that have a standby.
+    pub unreplicated: Vec<(InstanceId, Generation)>,
     /// The instances here whose guests may have been updated live.
     pub updated: Vec<InstanceId>,
     /// The runner of each instance that is placed here, and has neither ended nor stopped.
@@ -51,6 +53,15 @@ impl Context {
         let instances: Vec<InstanceId> = current.filter_map(|directory| directory.name.parse().ok()).collect();
         let started = instances.iter().filter_map(|id| StartedInstance::of(state, node, id)).collect();
 
+        // A directory that has lost all its images is not reported, so `instances` lacks it.
+        let mut unreplicated = Vec::new();
+        for (id, instance) in state.instances() {
+            if instance.volumes_on() == Some(node) && instance.standby().is_none() && instance.incoming_copy().is_none()
+            {
+                unreplicated.extend(state.volumes_of(id).map(|volumes| (id.clone(), volumes.since)));
+            }
+        }
+
         let mut updated = Vec::new();
         let mut running = BTreeMap::new();
         for id in state.placed_on(node) {
@@ -64,6 +75,6 @@ impl Context {
             }
         }
 
-        Self { host: state.name_of(node), volumes: volumes.clone(), instances, started, updated, running }
+        Self { host: state.name_of(node), volumes: volumes.clone(), instances, started, unreplicated, updated, running }
     }
 }
