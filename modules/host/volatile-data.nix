@@ -1,4 +1,4 @@
-# Warns when a reboot erases the data directory: on a tmpfs, or on a file system that is rolled back or recreated at boot.
+# Refuses a data directory that a reboot erases: on a tmpfs, or on a file system that is rolled back or recreated at boot.
 {
   config,
   lib,
@@ -93,7 +93,7 @@ let
   ];
   ofData = lib.optional (dataCause != null) ''
     ${dataDirectory} ${dataCause}, so a reboot loses this host's volumes and its cluster state.
-    Mount a persistent file system there, add it to the directories of your persistence module, or set services.blixard.settings.node.data_dir.
+    Mount a persistent file system there, add it to the directories of your persistence module, or set services.blixard.settings.node.data_dir. Copy any existing data first.
   '';
 
   secret = cfg.clusterSecretFile;
@@ -107,9 +107,35 @@ let
     ${dirOf secret} ${causeOf secret}, so a reboot loses the cluster secret.
     Mount a persistent file system there, add it to the directories of your persistence module, or set services.blixard.clusterSecretFile.
   '';
+
+  isChecked =
+    cfg.enable
+    && cfg.settings.node.allow_volatile_data != true
+    && options ? boot
+    && any (mount: mount.where == "/") mounts;
+  refusal = text: {
+    assertion = false;
+    message = ''
+      services.blixard on ${config.networking.hostName}: ${text}If it does persist, or the host is disposable, set services.blixard.settings.node.allow_volatile_data = true.
+    '';
+  };
 in
 {
-  config.warnings = lib.optionals (
-    cfg.enable && options ? boot && any (mount: mount.where == "/") mounts
-  ) (map (text: "services.blixard on ${config.networking.hostName}: ${text}") (ofData ++ ofSecret));
+  options.services.blixard.settings = lib.mkOption {
+    type = lib.types.submodule {
+      options.node.allow_volatile_data = lib.mkOption {
+        type = lib.types.nullOr lib.types.bool;
+        default = null;
+        example = true;
+        description = ''
+          Whether this host may keep {option}`services.blixard.settings.node.data_dir` and a generated cluster secret where
+          a reboot seems to erase them. Unless it is true, the build of such a host fails, and a host whose volumes
+          would be in memory offers no disk space. Set it for a disposable host, or if the directory persists in a way
+          that the configuration does not show.
+        '';
+      };
+    };
+  };
+
+  config.assertions = lib.optionals isChecked (map refusal (ofData ++ ofSecret));
 }

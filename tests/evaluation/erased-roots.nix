@@ -1,4 +1,4 @@
-# The build warns of what a host erases at boot, and only of that.
+# The build refuses to keep data in what a host erases at boot, and only that.
 {
   lib,
   pkgs,
@@ -27,7 +27,7 @@ let
   dataAt = directory: { services.blixard.settings.node.data_dir = directory; };
   rollback = inInitrd "zfs rollback -r tank/root@blank";
 
-  # The warnings must name exactly these directories.
+  # The refusals must name exactly these directories.
   loses =
     directories: modules:
     let
@@ -36,7 +36,7 @@ let
         imports = modules;
         services.blixard.package = pkgs.hello;
       };
-      matches = map named host.warnings;
+      matches = map (each: named each.message) (lib.filter (each: !each.assertion) host.assertions);
     in
     case directories (lib.concatLists (lib.remove null matches));
   losesData = loses [ "/var/lib/blixard" ];
@@ -66,6 +66,14 @@ let
         };
       }
     ];
+    testOptIn =
+      loses
+        [ ]
+        [
+          zfs
+          rollback
+          { services.blixard.settings.node.allow_volatile_data = true; }
+        ];
     testLinkedData =
       loses
         [ ]

@@ -17,6 +17,8 @@ let
       services.blixard.vms.web = {
         replicas = 2;
         network = "backend";
+        # With a macvtap, the guest has no default check.
+        ready = null;
         config.system.stateVersion = "26.11";
         config.microvm.interfaces = lib.singleton {
           type = "macvtap";
@@ -132,6 +134,11 @@ let
       module.fileSystems."/" = tmpfs;
       resolver = "resolved on port 53";
       complaints = [ "/var/lib/blixard is on a tmpfs" ];
+    };
+    DisposableTmpfsRoot = {
+      module.fileSystems."/" = tmpfs;
+      module.services.blixard.settings.node.allow_volatile_data = true;
+      resolver = "resolved on port 53";
     };
     TmpfsRootWithPersistence = {
       module.fileSystems."/" = tmpfs;

@@ -25,6 +25,7 @@ use crate::volume_jobs::supervisor::Supervisor;
 
 mod certificates;
 mod clock;
+pub mod in_memory;
 mod latency;
 mod space;
 pub mod volumes;

@@ -125,7 +125,7 @@ impl Host {
         };
         let text = format!(
             "[node]\nname = \"{name}\"\ndata_dir = \"{dir}/data\"\nrun_dir = \"{dir}/run\"\nlisten = \"{address}\"\n\
-             role = \"{role}\"\n{reached}{of_node}labels = {{ zone = \"{zone}\" }}\n\
+             allow_volatile_data = true\nrole = \"{role}\"\n{reached}{of_node}labels = {{ zone = \"{zone}\" }}\n\
              [cluster]\nservers = {servers:?}\nraise_level_after_seconds = {level_after}\n{of_cluster}{next}\
              [resources]\ncpus = {cpus}\nmemory_mib = 4096\ndisk_mib = 2048\nhypervisors = [\"qemu\"]\n\
              reserve = {{ memory_mib = 96, disk_mib = 48 }}\n{manifest_table}{tables}"

@@ -20,7 +20,7 @@ use blixard_model::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory
 use blixard_model::fence::SUSPENSION_SINCE;
 use blixard_model::migration::HostCpu;
 use blixard_model::network::Directory;
-use blixard_model::types::{Hash, Level, Need, SecretIds};
+use blixard_model::types::{Hash, Level, Need, Resources, SecretIds};
 use blixard_model::{migration, replication};
 use blixard_proto::api::{Problem, ProviderRoute};
 use tokio::sync::watch;
@@ -67,7 +67,7 @@ pub fn start_reconciler<U: Units, F>(
     api.set_boot(boot);
     let cpu = inventory::cpu();
 
-    let monitors = Monitors::start(host, handle, &units, &lease, offered.resources.memory_mib, tasks);
+    let monitors = Monitors::start(host, handle, &units, &lease, offered.resources, tasks);
     let liveness = LivenessRestarts::new(config.name().clone());
     let problems = vec![
         liveness.problems(),
@@ -75,6 +75,7 @@ pub fn start_reconciler<U: Units, F>(
         host.notifier.problems(),
         monitors.network_problems,
         monitors.uplink_problems,
+        monitors.sources.in_memory.clone(),
         host.manifest_problems.subscribe(),
     ];
 
@@ -164,6 +165,8 @@ struct Sources {
     runners: watch::Receiver<Option<RunnerInventory>>,
     /// The memory in huge pages that is not offered to VMs.
     withheld_mib: watch::Receiver<u64>,
+    /// Has a problem while new volumes would be in memory.
+    in_memory: watch::Receiver<Vec<Problem>>,
 }
 
 /// The outputs of the tasks that watch this host's files, runners, networks and uplinks.
@@ -177,13 +180,13 @@ struct Monitors {
 }
 
 impl Monitors {
-    /// Spawns the tasks. `memory_mib` is this host's allocatable memory, including its huge pages.
+    /// Spawns the tasks. `offered` has this host's allocatable resources, including its huge pages.
     fn start<U: Units, F>(
         HostContext { config, api, .. }: &HostContext<U, F>,
         handle: &Handle,
         units: &Arc<U>,
         lease: &LeaseLink,
-        memory_mib: u64,
+        offered: Resources,
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let ports = api.ports().subscribe();
@@ -195,7 +198,7 @@ impl Monitors {
         let outputs = runner_inventory::Outputs {
             inventory: watch::Sender::new(None),
             problems: watch::Sender::new(Vec::new()),
-            withheld_mib: watch::Sender::new(withheld_at_start_mib(handle, memory_mib)),
+            withheld_mib: watch::Sender::new(withheld_at_start_mib(handle, offered.memory_mib)),
         };
         let runners = outputs.inventory.subscribe();
         let runner_problems = outputs.problems.subscribe();
@@ -210,7 +213,10 @@ impl Monitors {
         let (problem_sender, uplink_problems) = watch::channel(Vec::new());
         tasks.spawn(uplinks::monitor(handle.clone(), config.clone(), unplugged_sender, problem_sender));
 
-        let sources = Sources { unplugged, network, held: lease.held.clone(), ports, readable, runners, withheld_mib };
+        let in_memory = host_report::in_memory::watch(handle, config, offered, tasks);
+
+        let held = lease.held.clone();
+        let sources = Sources { unplugged, network, held, ports, readable, runners, withheld_mib, in_memory };
         Self { sources, directory, runner_problems, routes, network_problems, uplink_problems }
     }
 }
@@ -318,7 +324,7 @@ impl Registrar {
         }
     }
 
-    /// Removes the huge pages that no VM can use and the space of a failed disk, and marks a full disk.
+    /// Removes the huge pages that no VM can use and the space of a failed or volatile disk, and marks a full disk.
     fn withhold_unusable_resources(&self, info: &mut NodeInfo, level: Level) {
         let is_memory_detected = self.config.resources.memory_mib.is_none();
         if is_memory_detected {
@@ -326,7 +332,7 @@ impl Registrar {
         }
 
         let disk = FileSystems::read(&self.run_dir).root;
-        if disk.is_failed() {
+        if disk.is_failed() || !self.sources.in_memory.borrow().is_empty() {
             info.resources.disk_mib = 0;
         }
         info.is_disk_full = disk == Condition::Full && level >= INVENTORY_SINCE;
@@ -361,6 +367,7 @@ impl Registrar {
                 changed = sources.readable.changed() => changed,
                 changed = sources.runners.changed() => changed,
                 changed = sources.withheld_mib.changed() => changed,
+                changed = sources.in_memory.changed() => changed,
                 changed = revisions.changed(), if may_rise => changed,
                 () = wait_for_other_needs(&self.handle, &needs) => Ok(()),
                 () = facts.wait_until_outdated(&self.run_dir) => Ok(()),

@@ -5,7 +5,11 @@ let
 in
 cluster {
   hosts = {
-    alpha = disk "small";
+    alpha = {
+      imports = [ (disk "small") ];
+      # The small disk is a tmpfs.
+      services.blixard.settings.node.allow_volatile_data = true;
+    };
     beta = disk "large";
     gamma = disk "large";
   };
