@@ -96,7 +96,7 @@ fn without_an_agent_every_command_exits_with_2_and_a_one_line_hint() {
             &["node", "confirm-dead", "alpha"],
             &["cluster", "resume"],
             &["vm", "show", "web"],
-            &["vm", "create", "web", "--runner", &runner("web-0"), "--vcpus", "1", "--memory", "1"],
+            &["vm", "create", "web", "--disk=0", "--runner", &runner("web-0"), "--vcpus", "1", "--memory", "1"],
             &["vm", "start", "web"],
             &["vm", "stop", "web"],
             &["vm", "move", "web-0", "--to", "alpha"],

@@ -50,8 +50,10 @@ async fn top_shows_recorded_disk_rates_and_sorts_by_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_limits_are_declared_and_shown() {
     let fixture = Fixture::start().await;
-    let line =
-        format!("vm create db --runner {} --vcpus 1 --memory 100 --disk-bandwidth 1G --disk-iops 200", runner("db-0"));
+    let line = format!(
+        "vm create db --disk 0 --runner {} --vcpus 1 --memory 100 --disk-bandwidth 1G --disk-iops 200",
+        runner("db-0")
+    );
     let create: Vec<_> = line.split(' ').collect();
     let older = Proxy::start(&fixture.host, &["PutVm", "WhoAmI"]).await;
     let (_, _, err) = decode_output(&older.command(&create).output().unwrap());

@@ -24,7 +24,19 @@ pub async fn wait_for_exit(mut child: Child) -> (i32, String) {
 
 async fn with_vm() -> Fixture {
     let fixture = Fixture::start().await;
-    fixture.ok(&["vm", "create", "web", "--runner", &runner("web-0"), "--vcpus", "1", "--memory", "100", "--no-kvm"]);
+    fixture.ok(&[
+        "vm",
+        "create",
+        "web",
+        "--disk=0",
+        "--runner",
+        &runner("web-0"),
+        "--vcpus",
+        "1",
+        "--memory",
+        "100",
+        "--no-kvm",
+    ]);
     fixture
         .agent
         .wait_for_status("a running VM", |status| status.instances.iter().any(|vm| vm.state == "running"))

@@ -36,7 +36,19 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     let next = String::from_utf8(next).unwrap().replace(&runner("web-0"), &runner("web-1"));
     let next = write(dir, "next.json", next);
     assert_eq!(run(&["apply", &next, "--socket", &socket]).0, 0);
-    let idle = ["vm", "create", "idle", "--runner", &runner("idle-0"), "--vcpus", "1", "--memory", "100", "--stopped"];
+    let idle = [
+        "vm",
+        "create",
+        "idle",
+        "--disk=0",
+        "--runner",
+        &runner("idle-0"),
+        "--vcpus",
+        "1",
+        "--memory",
+        "100",
+        "--stopped",
+    ];
     assert_eq!(run(&[&idle as &[_], &["--socket", &socket]].concat()).0, 0);
     agent.send(blixard_daemon::agent::Control::Reload).await;
     agent.wait_for_status("a pending manifest", |status| !status.held.is_empty()).await;

@@ -267,7 +267,11 @@ async fn a_plan_names_a_preempted_vm_that_the_manifest_does_not_declare() {
     let cluster = Cluster::start().await;
     cluster.apply(&[large("a"), large("b")]).await;
     let runner = format!("/nix/store/{}-scratch", "a".repeat(32));
-    assert_says(&cluster.run(&format!("vm create scratch --runner {runner} --vcpus 1 --memory 2500 --no-kvm")), 0, &[]);
+    assert_says(
+        &cluster.run(&format!("vm create scratch --disk 0 --runner {runner} --vcpus 1 --memory 2500 --no-kvm")),
+        0,
+        &[],
+    );
     cluster.until(|status| instances(status).filter(|vm| vm["state"] == "running").count() == 3).await;
     let mut declared: Value = serde_json::from_slice(&declare(&[large("a"), large("b"), large("c")])).unwrap();
     declared["cluster"]["scheduling"] = json!({ "preemption": true });

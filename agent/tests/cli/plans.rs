@@ -30,7 +30,19 @@ async fn with_vms() -> (Fixture, String) {
     let fixture = Fixture::start().await;
     fixture.ok(&["apply", &fixture.manifest(&[])]);
     fixture.ok(&["apply", &fixture.manifest(&[("db", r#", "diskMiB": 1"#)])]);
-    fixture.ok(&["vm", "create", "mine", "--runner", &runner("mine"), "--vcpus", "1", "--memory", "1", "--no-kvm"]);
+    fixture.ok(&[
+        "vm",
+        "create",
+        "mine",
+        "--disk=0",
+        "--runner",
+        &runner("mine"),
+        "--vcpus",
+        "1",
+        "--memory",
+        "1",
+        "--no-kvm",
+    ]);
     fixture.agent.wait_until_healthy().await;
     wait_for("the host to examine the runners", async || {
         let plan = fixture.run(&["vm", "move", "db-0", "--to", "alpha", "--abandon-volumes", "--dry-run"]).2;
@@ -180,7 +192,7 @@ async fn three_servers() -> ([Host; 3], [Agent; 3]) {
         let (code, _, err) = run(&[&common[..], more].concat());
         assert_eq!(code, 0, "{err}");
     };
-    create(&["web", "--runner", &runner("a"), &runner("b"), &runner("c")]);
+    create(&["web", "--disk=0", "--runner", &runner("a"), &runner("b"), &runner("c")]);
     create(&["db", "--disk", "1", "--runner", &runner("db")]);
     (hosts, agents)
 }
@@ -245,7 +257,7 @@ async fn plans_name_downtime_volumes_availability_and_the_quorum() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_reboot_of_the_only_server_takes_away_the_quorum_and_all_replicas() {
     let fixture = Fixture::start().await;
-    let create = ["vm", "create", "web", "--vcpus", "1", "--memory", "1", "--no-kvm", "--runner"];
+    let create = ["vm", "create", "web", "--disk=0", "--vcpus", "1", "--memory", "1", "--no-kvm", "--runner"];
     fixture.ok(&[&create[..], &[&runner("a"), &runner("b")]].concat());
     fixture.agent.wait_until_healthy().await;
     let expected = ["rebooting alpha takes the quorum away", "web falls below minAvailable (1)", "0 of 2 replicas"];

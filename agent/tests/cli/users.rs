@@ -196,7 +196,7 @@ async fn removing_a_user_closes_their_stream_and_an_expired_user_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_followed_log_ends_with_an_error_when_its_user_is_removed() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    alpha.run_local(&format!("vm create web --runner {} --vcpus 1 --memory 100 --no-kvm", runner("web-0")));
+    alpha.run_local(&format!("vm create web --disk 0 --runner {} --vcpus 1 --memory 100 --no-kvm", runner("web-0")));
     let mut command = blixard();
     command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", alpha.add_user("viewer"));
     command.args(["logs", "web", "--follow"]);

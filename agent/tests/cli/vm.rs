@@ -12,7 +12,8 @@ use super::run;
 /// Returns the arguments of `vm create` for `name`, followed by `more`.
 fn create<'a>(name: &'a str, runner: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let all = ["vm", "create", name, "--runner", runner, "--vcpus", "1", "--memory", "100", "--no-kvm"];
-    [&all, more].concat()
+    let disk: &[_] = if more.contains(&"--disk") { &[] } else { &["--disk", "0"] };
+    [&all, disk, more].concat()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,7 +167,8 @@ async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
     ] {
         assert!(fixture.fails(&create(name, &runner, &[])).contains(message), "{message}");
     }
-    let none = fixture.fails(&["vm", "create", "none", "--runner", &runner("n"), "--vcpus", "0", "--memory", "1"]);
+    let none =
+        fixture.fails(&["vm", "create", "none", "--disk=0", "--runner", &runner("n"), "--vcpus", "0", "--memory", "1"]);
     assert!(none.contains("invalid VM: vms.none.vcpus: must be at least 1"), "{none}");
     let stuck = fixture.fails(&create("stuck", &runner("stuck-0"), &["--min-available", "1"]));
     assert!(stuck.contains("vms.stuck.minAvailable: must be less than the number of replicas (1), not 1"), "{stuck}");

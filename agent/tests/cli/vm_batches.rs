@@ -34,7 +34,19 @@ async fn all_names_are_checked_first_and_one_failure_does_not_hide_the_others() 
 async fn several_vms_are_removed_after_one_question() {
     let fixture = Fixture::start().await;
     for name in ["one", "two"] {
-        fixture.ok(&["vm", "create", name, "--runner", &runner(name), "--vcpus", "1", "--memory", "100", "--no-kvm"]);
+        fixture.ok(&[
+            "vm",
+            "create",
+            name,
+            "--disk=0",
+            "--runner",
+            &runner(name),
+            "--vcpus",
+            "1",
+            "--memory",
+            "100",
+            "--no-kvm",
+        ]);
     }
     fixture.ok(&["vm", "start", "one", "two", "--wait"]);
     let (code, out, shown) = on_terminal(fixture.command(&["vm", "rm", "one", "two"]), "y\n");

@@ -11,7 +11,7 @@ use super::{blixard, decode_output, run};
 
 /// Returns the arguments that create the stopped VM `web` with one replica for each of `runners`.
 fn create<'a>(zone: &'a str, runners: &[&'a str]) -> Vec<&'a str> {
-    let fixed = ["vm", "create", "web", "--vcpus", "1", "--memory", "100", "--no-kvm", "--stopped"];
+    let fixed = ["vm", "create", "web", "--disk=0", "--vcpus", "1", "--memory", "100", "--no-kvm", "--stopped"];
     [&fixed as &[_], &["--label", zone, "--runner"], runners].concat()
 }
 

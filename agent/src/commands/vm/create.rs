@@ -2,6 +2,7 @@
 
 use std::num::{NonZeroU16, NonZeroU32};
 
+use blixard_host::runner::Runner;
 use blixard_model::manifest::{DiskLimits, VmSpec};
 use blixard_model::types::{
     Failover, HealthCheck, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName,
@@ -35,9 +36,9 @@ pub struct CreateArgs {
     #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
     hotplug: u64,
     /// Disk space for the volumes, such as 10G; a bare number is MiB. With 0, the VM can start on another host without
-    /// its data
-    #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
-    disk: u64,
+    /// its data [default: 0, if this machine has the runner and that creates no image]
+    #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
+    disk: Option<u64>,
     /// Limit for reads and writes together, per second and instance, such as 50M; a bare number is MiB
     #[arg(long, value_name = "SIZE", value_parser = bandwidth_mib, allow_hyphen_values = true)]
     disk_bandwidth: Option<NonZeroU32>,
@@ -120,7 +121,7 @@ impl CreateArgs {
         }
         Ok(VmSpec {
             memory_overhead_mib: self.memory_overhead,
-            disk_mib: self.disk,
+            disk_mib: self.checked_disk_mib()?,
             disk_limits: DiskLimits { bandwidth_mib: self.disk_bandwidth, iops: self.disk_iops },
             kvm: !self.no_kvm,
             requires,
@@ -138,5 +139,27 @@ impl CreateArgs {
             stop_timeout_seconds: self.stop_timeout,
             ..VmSpec::new(self.runners.clone(), &self.system, self.hypervisor, self.vcpus, self.memory)
         })
+    }
+
+    /// Returns the VM's disk space, unless its runners could lose data with it.
+    fn checked_disk_mib(&self) -> Result<u64, CliError> {
+        for path in &self.runners {
+            let runner = Runner::of(path);
+            if self.disk.is_none() && !runner.is_runnable() {
+                let reason = format!("this machine lacks {path}, so its images are unknown");
+                return Err(CliError::DiskNotStated { reason });
+            }
+            if self.disk.is_none()
+                && let Some(reason) = runner.unreserved_images()
+            {
+                return Err(CliError::DiskNotStated { reason });
+            }
+            if self.disk.is_some_and(|mib| mib > 0)
+                && let Some(reason) = runner.unflushed_drive()
+            {
+                return Err(CliError::UnflushedDrive { reason });
+            }
+        }
+        Ok(self.disk.unwrap_or(0))
     }
 }

@@ -100,7 +100,7 @@ with subtest("an unreachable collector fails no command"):
 
 with subtest("alerts fire for a VM that is down and for a lost server, and the health check fails without a quorum"):
     runner = manifest(alpha)["vms"]["web"]["runners"][0]
-    alpha.succeed(f"blixard vm create huge --runner {runner}-huge --vcpus 64 --memory 1G --no-kvm")
+    alpha.succeed(f"blixard vm create huge --runner {runner}-huge --vcpus 64 --memory 1G --disk 0 --no-kvm")
     gamma.crash()
     raised = {"BlixardVmDown huge", "BlixardHostDown gamma", "BlixardOneLossFromNoQuorum"}
     wait_for("alerts", lambda: query("count by (alertname, vm, host) (ALERTS)"), lambda seen: raised <= seen.keys())

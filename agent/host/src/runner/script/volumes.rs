@@ -4,8 +4,45 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{Script, fragments, words};
-use crate::runner::SCRATCH;
 use crate::runner::declared_volumes::DeclaredVolume;
+use crate::runner::{Runner, SCRATCH};
+use crate::shell::word;
+use crate::volumes::VolumeDir;
+
+impl Runner {
+    /// Describes the writable images that would start empty on another host, for a VM that states no disk space.
+    /// Returns `None` if there are none. An image that the runner does not create fails such a start instead.
+    pub fn unreserved_images(&self) -> Option<String> {
+        let mut volumes = self.declared_volumes().unwrap_or_else(|| self.script().created());
+        volumes
+            .retain(|volume| volume.is_local() && !volume.read_only && (volume.auto_create || volume.seed.is_some()));
+        if volumes.is_empty() {
+            return None;
+        }
+        let images: Vec<_> = volumes.iter().map(|volume| word(&volume.image)).collect();
+        let mib = volumes.iter().filter_map(|volume| volume.size_mib).fold(0, u64::saturating_add);
+        Some(format!("the runner creates {} with {mib} MiB, which a move would leave behind", images.join(", ")))
+    }
+
+    /// Describes a writable drive for which Firecracker ignores the guest's flushes, if there is one.
+    pub fn unflushed_drive(&self) -> Option<String> {
+        let image = unflushed_image(&self.script().config_file()?)?;
+        Some(format!("Firecracker ignores flushes of {}, so a crash of its host can corrupt it", word(image)))
+    }
+}
+
+/// Returns the first image with data in Firecracker's `config` whose cache is the default, which is unsafe.
+fn unflushed_image(config: &str) -> Option<String> {
+    let config: serde_json::Value = serde_json::from_str(config).ok()?;
+    for drive in config["drives"].as_array()? {
+        let Some(image) = drive["path_on_host"].as_str().map(|path| path.trim_start_matches("./")) else { continue };
+        let is_temporary = image.split('/').next().is_some_and(VolumeDir::is_runtime_disk);
+        if drive["is_read_only"] != true && drive["cache_type"] != "Writeback" && !is_temporary {
+            return Some(image.to_owned());
+        }
+    }
+    None
+}
 
 impl Script {
     /// Returns whether the script contains `image` as a whole file name.
@@ -71,6 +108,7 @@ fn has_file_name(text: &str, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runner::tests::TestRunner;
 
     #[test]
     fn only_whole_file_names_are_mentions() {
@@ -90,6 +128,37 @@ mod tests {
     fn a_command_within_quotes_or_with_a_variable_consumes_its_file() {
         for script in ["mv new.img \"${IMAGE}\"", "trap 'sync; rm -f new.img' EXIT"] {
             assert!(Script::new(script.into()).temporary_files().contains("new.img"), "{script}");
+        }
+    }
+
+    #[test]
+    fn only_images_that_would_start_empty_need_disk_space() {
+        let of = |file, text| TestRunner::with(&[(file, text)]).unreserved_images();
+        let found =
+            of("bin/microvm-run", "truncate -s 64M 'a.img'\ntruncate -s 8M 'b.img'\ntruncate -s 8M '.scratch/0'");
+        assert!(found.as_ref().is_some_and(|found| found.contains("a.img, b.img with 72 MiB")), "{found:?}");
+        assert_eq!(of("bin/microvm-run", "exec qemu -drive file=provided.img"), None);
+        for (fields, is_needed) in [
+            (r#""image":"a.img","autoCreate":true"#, true),
+            (r#""image":"a.img","seed":{}"#, true),
+            (r#""image":"a.img","autoCreate":true,"readOnly":true"#, false),
+            (r#""image":"/mnt/a.img","autoCreate":true"#, false),
+        ] {
+            let runner = TestRunner::with(&[("bin/blixard-volumes", &format!("#: volume {{{fields}}}"))]);
+            assert_eq!(runner.unreserved_images().is_some(), is_needed, "{fields}");
+        }
+    }
+
+    #[test]
+    fn a_drive_of_firecracker_with_data_needs_a_writeback_cache() {
+        for (drive, expected) in [
+            (r#""path_on_host":"a.img","is_read_only":false"#, Some("a.img")),
+            (r#""path_on_host":"a.img","cache_type":"Unsafe""#, Some("a.img")),
+            (r#""path_on_host":"a.img","cache_type":"Writeback""#, None),
+            (r#""path_on_host":"/nix/store/a","is_read_only":true"#, None),
+            (r#""path_on_host":".scratch/0""#, None),
+        ] {
+            assert_eq!(unflushed_image(&format!(r#"{{"drives":[{{{drive}}}]}}"#)).as_deref(), expected, "{drive}");
         }
     }
 
