@@ -1,4 +1,5 @@
-# Warns when this host's network configuration refers to a VM's interface by a name that the interface will not have.
+# Refuses a network configuration that refers to a VM's interface by a name that the interface will not have. A firewall rule
+# would not apply, and a tap that the host should route would join the bridge.
 { config, lib, ... }:
 let
   inherit (lib)
@@ -41,7 +42,7 @@ let
     );
   };
 
-  warningsOf =
+  refusalsOf =
     interface:
     let
       isLost = pattern: matches pattern interface.declared && !matches pattern interface.actual;
@@ -58,9 +59,14 @@ let
       )
       ''
         services.blixard on ${networking.hostName}: ${lib.concatStringsSep " and " options} refers to "${interface.declared}", but that interface of the VM ${interface.vm} is named "${interface.actual}" on the host.
-        Set ${option}.keepInterfaceNames = true, or refer to the new name. To keep a tap off the bridge, also set ${option}.host and unbridgedInterfaces = [ "${interface.declared}" ].
+        Set ${option}.keepInterfaceNames = true, or refer to the new name. If the reference is to another interface, set it to false. To keep a tap off the bridge, also set ${option}.host and unbridgedInterfaces = [ "${interface.declared}" ].
       '';
 in
 {
-  config.warnings = lib.mkIf cfg.enable (concatMap warningsOf cfg.rendered.renamedInterfaces);
+  config.assertions = lib.mkIf cfg.enable (
+    map (message: {
+      assertion = false;
+      inherit message;
+    }) (concatMap refusalsOf cfg.rendered.renamedInterfaces)
+  );
 }

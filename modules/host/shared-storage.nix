@@ -100,11 +100,15 @@ in
           Set services.blixard.vms on this host too, or manifestFile to the result of lib.mkManifest.
         '';
       }
+      {
+        # A user that NixOS does not declare comes from a directory service, which gives it one uid everywhere.
+        assertion = config.users.users ? ${vms.user} -> config.users.users.${vms.user}.uid or null != null;
+        message = ''
+          services.blixard on ${config.networking.hostName}: the user ${vms.user} has no fixed uid, so on other hosts its volumes on shared storage may belong to another user.
+          Set users.users.${vms.user}.uid to the same number on every host. If the user exists already, use the number that `id -u ${vms.user}` prints.
+        '';
+      }
     ];
-    warnings = lib.optional (config.users.users.${vms.user}.uid or null == null) ''
-      services.blixard on ${config.networking.hostName}: the user ${vms.user} has no fixed uid, so other hosts may be unable to open its files on shared storage.
-      Set users.users.${vms.user}.uid to the same number on every host.
-    '';
 
     systemd.services = listToAttrs (
       map (mountPoint: nameValuePair (monitorName mountPoint) (monitor mountPoint)) mountPoints

@@ -107,6 +107,9 @@ let
     "does not know which VMs may use them" = {
       sharedStorage.mountPoints = [ "/mnt/vms" ];
     };
+    "whoever may use KVM could read" = {
+      settings.vms.group = "kvm";
+    };
     "cannot listen on port 443" = {
       web.enable = true;
       web.port = 443;

@@ -37,13 +37,18 @@ let
     "the host refers to a tap that is renamed" = {
       host = routedTap;
       vm.config.microvm.interfaces = [ (tap "tap7") ];
-      warned = "keepInterfaceNames = true";
+      refused = "keepInterfaceNames = true";
+    };
+    "the new name is confirmed" = {
+      host = routedTap;
+      vm.keepInterfaceNames = false;
+      vm.config.microvm.interfaces = [ (tap "tap7") ];
       holds = { replica, ... }: (head replica.interfaces).id == "tap7-0";
     };
     "the host's firewall refers to it" = {
       host.networking.firewall.extraForwardRules = ''iifname "tap7" accept'';
       vm.config.microvm.interfaces = [ (tap "tap7") ];
-      warned = "networking.firewall refers to";
+      refused = "networking.firewall refers to";
     };
     "the host's pattern matches the new name too" = {
       host.systemd.network.networks."30-taps".matchConfig.Name = [

@@ -102,7 +102,7 @@ in
     };
   "a VM user without a fixed uid" = shared { } data // {
     host = removeAttrs offering [ "users" ];
-    warned = "has no fixed uid";
+    refused = "has no fixed uid";
   };
   "two replicas with one shared image" = refused "several instances would write" (
     shared { replicas = 2; } placed

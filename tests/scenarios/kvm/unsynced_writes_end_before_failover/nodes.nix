@@ -5,6 +5,7 @@ let
   client = {
     imports = [ host ];
     services.blixard.sharedStorage.mountPoints = [ mountPoint ];
+    users.users.blixard-vm.uid = 400;
   };
 in
 cluster {

@@ -1,6 +1,7 @@
 { cluster }:
 let
   host.services.blixard.sharedStorage.mountPoints = [ "/srv" ];
+  host.users.users.blixard-vm.uid = 400;
 in
 cluster {
   hosts = {

@@ -4,6 +4,7 @@
 let
   host = {
     services.blixard.sharedStorage.mountPoints = [ "/srv" ];
+    users.users.blixard-vm.uid = 400;
   };
   shared = instance: shares: {
     sharedStorage.mountPoint = "/srv";
