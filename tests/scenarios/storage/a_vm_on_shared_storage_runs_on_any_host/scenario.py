@@ -32,7 +32,8 @@ def declare_writer(name, image=None):
     for host in (alpha, beta):
         runner = add_stand_in_runner(host, name, "firecracker", run, shutdown)
         if image:
-            runner = add_changed_runner(host, runner, f"echo {listed} > bin/blixard-shared-storage")
+            lists = f"echo {listed} > bin/blixard-shared-storage && echo '#: path /srv/files' > bin/blixard-host-paths"
+            runner = add_changed_runner(host, runner, lists)
     storage = {"needs": ["mount:/srv"]} if image else {"diskMiB": 1}
     apply(alpha, wanted | {"vms": {name: spec | storage | {"runners": [runner], "failover": "manual"}}})
 
