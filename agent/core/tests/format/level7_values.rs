@@ -138,6 +138,7 @@ fn vm_differences() -> Vec<VmDifference> {
         VmDifference::PlacementRules,
         VmDifference::DiskLimits,
         VmDifference::Router([false, true]),
+        VmDifference::RootVolume([false, true]),
     ]
 }
 

@@ -459,3 +459,19 @@ fn resume_as_quorum(release: &Path, assert_state: impl Fn(&State), stopped: &str
     let [one, other] = servers.each_ref().map(|server| Rows::of(&server.state));
     one.assert_matches(&other, "beta and gamma");
 }
+
+/// A released agent cannot read a newer manifest, so the client plans from that agent's backup.
+#[test]
+fn a_newer_manifest_is_planned_from_a_released_backup() {
+    for release in releases() {
+        let json = std::fs::read(release.join("manifest.json")).unwrap();
+        let mut manifest = Manifest::parse(&json).unwrap();
+        for spec in manifest.vms.values_mut() {
+            spec.guest_module = true;
+            spec.memory_mib += 1;
+        }
+        let backup = std::fs::read(release.join("beta.backup")).unwrap();
+        let plan = blixard_daemon::api::plan_from_backup(&backup, &manifest).unwrap();
+        assert!(plan.planned.iter().any(|change| change.why.contains("memory")), "{}: {plan:?}", release.display());
+    }
+}

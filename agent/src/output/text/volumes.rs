@@ -18,7 +18,7 @@ pub fn volumes(reply: &proto::ListVolumesReply, style: Style) -> String {
 fn saved_files(archives: &[proto::SavedArchive], style: Style) -> String {
     let row = |archive: &proto::SavedArchive| -> Vec<Cell> {
         let colour = if archive.state == VolumeState::Used.to_string() { Colour::Good } else { Colour::Faint };
-        let size = blixard_sys::amounts::size(archive.bytes);
+        let size = format!("{} KiB", archive.bytes.div_ceil(1024));
         vec![archive.instance.as_str().into(), Cell::new(&archive.state, colour), size.into()]
     };
     let rows: Vec<Vec<Cell>> = archives.iter().map(row).collect();

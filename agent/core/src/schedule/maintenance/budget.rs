@@ -198,8 +198,12 @@ impl<'a> Budget<'a> {
 impl Tally {
     fn of(state: &State, name: &VmName, clock: Clock) -> Self {
         let Some(vm) = state.vm(name) else { return Self::default() };
-        // A rolled-back VM runs only the replicas that its previous spec has.
-        let target = state.rollout(name).map_or(&vm.spec, |rollout| rollout.target(&vm.spec));
+        // A VM that is rolled back, or waits to drop its root volume, runs only the replicas that its previous spec has.
+        let target = match state.rollout(name) {
+            Some(rollout) if state.awaits_root_volume_drop(name) => &rollout.last_good,
+            Some(rollout) => rollout.target(&vm.spec),
+            None => &vm.spec,
+        };
         let counted: Vec<_> = vm.spec.instances(name).filter(|id| !state.is_spare(id)).collect();
         let all_but_one = target.runners.len().min(counted.len()).saturating_sub(1);
         let min_available = vm.spec.min_available.map_or(all_but_one, |least| all_but_one.min(least.into()));

@@ -10,6 +10,7 @@ use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason,
 use blixard_core::state::{CachedState, Instance, Owner, Placement, State, StopReason, Vm};
 use blixard_model::command::RunnerPresence;
 use blixard_model::health::Health;
+use blixard_model::manifest::VmSpec;
 use blixard_model::service::CONFIRMATION_TIMEOUT;
 use blixard_model::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -128,7 +129,7 @@ fn explain_instance(
     explain_start(state, id, &mut shown);
 
     let declared = state.declaring_vm(id);
-    let kept = if state.awaits_root_volume_drop(&id.vm) { state.volume_spec(id) } else { None };
+    let kept = kept_spec(state, id);
     let spec = kept.as_ref().or(declared.as_deref().map(|vm| &vm.spec));
     let failover = failover::explained(state, id, placement, spec);
     proto::Explained {
@@ -187,21 +188,26 @@ fn has_exited(placement: &Placement) -> bool {
     placement.is_finished() && !placement.stopping
 }
 
+/// Returns the spec that an instance keeps instead of the declared one, while an update waits to drop its root volume.
+fn kept_spec(state: &State, id: &InstanceId) -> Option<VmSpec> {
+    if state.awaits_root_volume_drop(&id.vm) { state.volume_spec(id) } else { None }
+}
+
 fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto::Instance {
     let declared = state.declaring_vm(id);
     let vm = declared.as_deref();
     let (shown, since, reason) = shown_state(state, id, inner, vm);
     let placement = inner.placement.as_deref();
+    let kept = kept_spec(state, id);
+    let spec = kept.as_ref().or(vm.map(|vm| &vm.spec));
 
     // A placed instance shows what it runs with, and any other shows what its VM declares.
-    let (request, runner, disk_limits) = match (placement, vm) {
+    let (request, runner, disk_limits) = match (placement, spec) {
         (Some(placement), _) => (placement.request, Some(&placement.unit.runner), state.disk_limits(placement)),
-        (None, Some(Vm { spec, .. })) => {
-            (state.request(spec), spec.runners.get(usize::from(id.replica)), spec.disk_limits)
-        }
+        (None, Some(spec)) => (state.request(spec), spec.runners.get(usize::from(id.replica)), spec.disk_limits),
         (None, None) => Default::default(),
     };
-    let failover = failover::failover(state, placement, vm.map(|vm| &vm.spec));
+    let failover = failover::failover(state, placement, spec);
     let owner = vm.map_or("", |vm| match vm.owner {
         Owner::Manifest => "manifest",
         Owner::Cli => "cli",
@@ -562,7 +568,6 @@ fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<P
 #[cfg(test)]
 pub mod tests {
     use blixard_model::command::{Command, Entry, NewNode};
-    use blixard_model::manifest::VmSpec;
     use blixard_model::types::{ClusterId, Hash, Hypervisor, Level, Term};
 
     use super::*;

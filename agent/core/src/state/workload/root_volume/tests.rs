@@ -1,7 +1,7 @@
 use blixard_model::command::{Command, InstancePhase, Reply};
 use blixard_model::manifest::UpdatePolicy;
 use blixard_model::replication::CopyReport;
-use blixard_model::types::NodeId;
+use blixard_model::types::{Availability, NodeId};
 
 use super::*;
 use crate::state::tests::{Fixture, db, id, vm};
@@ -111,6 +111,18 @@ fn a_waiting_instance_fails_over_only_to_its_copy() {
     assert!(runs(&after, &replicated) && after.awaits_root_volume_drop(&name()));
     assert_eq!(after.volumes_on(&id("db-0")), Some(standby));
     assert!(after.standby(&id("db-0")).is_some(), "it gets a new standby");
+}
+
+#[test]
+fn a_waiting_update_does_not_block_a_drain() {
+    let replicated = stateful("a", 2);
+    let mut fixture = Fixture::with_db(3, &replicated);
+    fixture.report_copy(1, CopyReport::InSync);
+    declare(&mut fixture, &vm("b", 2));
+    fixture.set_node(1, Availability::Draining);
+    let after = outcome(&fixture);
+    assert!(runs(&after, &replicated));
+    assert_ne!(after.volumes_on(&id("db-0")), Some(NodeId(1)));
 }
 
 #[test]
