@@ -10,7 +10,8 @@ let
     optional
     ;
   inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
-  inherit (vm.evaluated.config) microvm;
+  guest = vm.evaluated.config;
+  inherit (guest) microvm;
   fromGuest = vm.config != null;
   # The VM's option would fail on a hypervisor that assertions.nix refuses with a better message.
   inherit (if fromGuest then microvm else vm) hypervisor;
@@ -60,6 +61,25 @@ let
   ) local;
   # preStart may recreate an image on any host.
   withData = filter (volume: !volume.readOnly && !lib.hasInfix volume.image microvm.preStart) local;
+
+  # microvm.nix names the disks vda, vdb and so on: the store, the volumes, and then those in the hypervisor's arguments.
+  firstAdded = lib.lists.findFirstIndex (
+    image:
+    elem image [
+      "blixard-root.img"
+      "login.pub"
+    ]
+  ) null images;
+  shiftedLetters = lib.optionals (firstAdded != null) (
+    lib.drop (firstAdded + lib.count lib.id [ microvm.storeOnDisk ]) lib.lowerChars
+  );
+  mountPoints = lib.catAttrs "mountPoint" microvm.volumes;
+  ownDevices = lib.catAttrs "device" (
+    filter (fs: !elem fs.mountPoint mountPoints) (lib.attrValues guest.fileSystems) ++ guest.swapDevices
+  );
+  shifted = filter (
+    device: lib.any (letter: hasPrefix "/dev/vd${letter}" (toString device)) shiftedLetters
+  ) ownDevices;
 
   hasData =
     if fromGuest then
@@ -118,6 +138,10 @@ optional (hasData && neverShutsDown) ''
       Declare it in microvm.volumes instead, or remove the VM's option hypervisor.
     '') (extraDisksOf other)
   ) overridden
+  ++ map (device: ''
+    the guest uses ${device}, but Blixard's own disks come before those in the hypervisor's arguments, and change their letters.
+    Name the disk by its label or UUID, as in /dev/disk/by-label/data.
+  '') shifted
   ++ optional (droppedDisks != [ ]) ''
     microvm.firecracker.extraConfig.drives replaces all drives, and lacks ${lib.concatStringsSep ", " droppedDisks}. The root volume, credentials, saved files and the login key are disks too.
     Remove that list. Blixard sets cache_type = "Writeback" itself.

@@ -72,7 +72,7 @@ let
     optional (disks != [ ] && allocatedIds != [ ] && !persists allocations) ''
       the guest allocates user ids again at every start, because ${allocations} is not on a volume. Once its users change, files in ${toString (head disks).mountPoint} can belong to another user.
       Set these to the ids that the guest has now: ${lib.concatStringsSep ", " allocatedIds}.${orRootVolume}
-      If the owners do not matter, set stateless = true.
+      Add a volume in a deployment that changes neither users nor nixpkgs. If the owners do not matter, set stateless = true.
     '';
 
   hostKey =

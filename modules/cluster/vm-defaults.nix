@@ -2,17 +2,17 @@
 { cfg }:
 { lib, ... }:
 let
-  isGroup = value: !(value ? _type || value ? outPath);
   # A VM's own definition wins, even with lib.mkDefault.
-  asDefault =
-    _: value: if value._type or null == "override" then value else lib.mkOverride 1100 value;
+  asDefault = lib.mkOverride 1100;
+  freeform = removeAttrs cfg.vmDefaults [
+    "config"
+    "pkgs"
+    "specialArgs"
+  ];
 in
 {
   _file = "services.blixard.vmDefaults";
-  config = lib.mapAttrsRecursiveCond isGroup asDefault (
-    removeAttrs cfg.vmDefaults [
-      "config"
-      "specialArgs"
-    ]
-  );
+  config = lib.mapAttrsRecursiveCond (value: !value ? outPath) (_: asDefault) freeform // {
+    pkgs = asDefault cfg.vmDefaults.pkgs;
+  };
 }

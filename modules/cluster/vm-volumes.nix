@@ -79,6 +79,7 @@ in
         && lib.length config.ownVolumes == 1
         && config.host == null
         && config.sharedStorage.mountPoint == null
+        && !config.placement.everywhere
         && config.volumes.replicas == 1
         # state-refusals.nix already asks about that.
         && !config.stated.diskMiB;

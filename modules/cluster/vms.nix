@@ -482,7 +482,7 @@ in
 
     vmDefaults = mkOption {
       type = types.submodule {
-        freeformType = types.lazyAttrsOf types.raw;
+        freeformType = types.attrsOf types.anything;
         options.config = mkOption {
           type = types.deferredModule;
           default = { };
@@ -490,6 +490,13 @@ in
             Module that every NixOS guest imports. Its lists add to those of the guest. Use `lib.mkDefault` for a value that a
             guest may override.
           '';
+        };
+        # The type `anything` would evaluate every package.
+        options.pkgs = mkOption {
+          type = types.nullOr types.pkgs;
+          default = pkgs;
+          defaultText = literalExpression "pkgs";
+          description = "Package set that the VMs are built with.";
         };
         options.specialArgs = mkOption {
           type = types.lazyAttrsOf types.raw;

@@ -108,7 +108,7 @@ let
     else
       withRootVolume guest;
 
-  # The volume is last and is mounted by its label, so no other disk changes its drive letter.
+  # The volume is last and is mounted by its label, so no other volume changes its drive letter.
   withRootVolume =
     guest:
     guest

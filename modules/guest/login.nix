@@ -10,7 +10,16 @@
 }:
 let
   file = "/run/blixard-login/key";
+  inherit (config.networking) firewall;
   inherit (config.services) openssh;
+  inherit (config.users.users) root;
+  hasRootPassword = lib.any (option: root.${option} != null) [
+    "hashedPassword"
+    "hashedPasswordFile"
+    "initialHashedPassword"
+    "initialPassword"
+    "password"
+  ];
   # The host cannot reach a guest through user networking or a macvtap.
   isOnBridge =
     interface:
@@ -18,19 +27,19 @@ let
       "bridge"
       "tap"
     ];
-  listensOnPort22 =
-    lib.elem 22 openssh.ports
-    && (
-      openssh.openFirewall
-      || !config.networking.firewall.enable
-      || lib.elem 22 config.networking.firewall.allowedTCPPorts
-    )
-    && lib.any isOnBridge config.microvm.interfaces;
+  isOnPort22 = lib.elem 22 openssh.ports;
+  # private-login.nix names another port.
+  port = if isOnPort22 then 22 else lib.head openssh.ports;
   # Whether the host can log in, which an `exec:` check requires.
   letsIn =
     openssh.enable
-    && (listensOnPort22 || config.microvm.binScripts ? blixard-login-port)
-    && import ./admits-root.nix { inherit lib; } openssh;
+    && (isOnPort22 || config.microvm.binScripts ? blixard-login-port)
+    && (!firewall.enable || lib.elem port firewall.allowedTCPPorts)
+    && lib.elem file openssh.authorizedKeysFiles
+    # Without PAM, sshd refuses an account that has no password.
+    && (openssh.settings.UsePAM == true || hasRootPassword)
+    && import ./admits-root.nix { inherit lib; } openssh
+    && lib.any isOnBridge config.microvm.interfaces;
   check = pkgs.writeShellScriptBin "blixard-ready" ''
     exec ${pkgs.runtimeShell} ${./ready.sh} ${lib.escapeShellArgs config.blixard.ignoredUnits}
   '';

@@ -7,11 +7,11 @@
   config,
   lib,
   options,
+  pkgs,
   ...
 }:
 let
   inherit (config) microvm;
-  inherit (config.networking) firewall;
   port = 7426;
   # Lower than lib.mkDefault, so any other definition wins.
   priority = 1400;
@@ -30,14 +30,6 @@ let
     lib.any isBridged microvm.interfaces
     && lib.all (interface: isBridged interface || interface.type == "user") microvm.interfaces
     && !lib.any (device: device.bus == "pci") microvm.devices;
-  # Opening the port only on Ethernet interfaces keeps out the peers of a VPN that ends in the guest.
-  ethernet =
-    {
-      iptables = "e+";
-      nftables = "e*";
-    }
-    .${firewall.backend} or null;
-  listens = isFiltered && (ethernet != null || !firewall.enable);
 
   isPrivate =
     config.services.openssh.enable && options.services.openssh.enable.highestPrio == priority;
@@ -53,18 +45,20 @@ in
     (lib.mkIf isPrivate {
       services.openssh = {
         ports = force [ port ];
-        openFirewall = force false;
+        openFirewall = force isFiltered;
+        startWhenNeeded = force false;
         # systemd listens on vsock by itself.
-        listenAddresses = force (lib.optional (!listens) { addr = "127.0.0.1"; });
+        listenAddresses = force (lib.optional (!isFiltered) { addr = "127.0.0.1"; });
       };
       users.users.sshd.uid = lib.mkDefault sshdId;
       users.groups.sshd.gid = lib.mkDefault sshdId;
     })
-    (lib.mkIf (isPrivate && listens) {
+    (lib.mkIf (isPrivate && isFiltered) {
       microvm.binScripts.blixard-login-port = "#: ${toString port}";
-      networking.firewall.interfaces = lib.mkIf firewall.enable {
-        ${ethernet}.allowedTCPPorts = [ port ];
-      };
+      boot.kernelModules = [ "nf_tables" ];
+      systemd.services.sshd.serviceConfig.ExecStartPre = [
+        "${pkgs.nftables}/bin/nft --define port=${toString port} --file ${./login-port.nft}"
+      ];
     })
   ];
 }

@@ -11,7 +11,7 @@
   ...
 }:
 let
-  inherit (import ./persistence.nix { inherit lib; } config) fileSystemOf usesUserborn;
+  inherit (import ./persistence.nix { inherit lib; } config) fileSystemOf usesSysusers usesUserborn;
   label = "blixard-root";
   device = "/dev/disk/by-label/${label}";
 
@@ -26,6 +26,8 @@ let
   passwordFile = "${
     if usesUserborn then config.services.userborn.passwordFilesLocation else "/etc"
   }/passwd";
+  resetsAccounts =
+    isOnRoot passwordFile && !config.users.mutableUsers && !usesUserborn && !usesSysusers;
   # Nix's database and a store overlay must not outlive the store disk that they refer to.
   nixDirectories = [ "/nix/var" ] ++ lib.remove null [ config.microvm.writableStoreOverlay ];
   inMemory = path: {
@@ -47,7 +49,7 @@ in
 
   config = lib.mkMerge [
     {
-      # This overrides microvm.nix's tmpfs, and yields to any other definition.
+      # This overrides microvm.nix's tmpfs, and yields to any definition without lib.mkDefault.
       fileSystems."/" = lib.mkIf (isWanted && !erasesRoot) (
         lib.mkOverride 999 {
           inherit device;
@@ -69,6 +71,10 @@ in
       users.allowNoPasswordLogin = lib.mkOverride 1400 true;
       boot.tmp.cleanOnBoot = lib.mkIf (isOnRoot "/tmp") (lib.mkOverride 1400 true);
       boot.initrd.systemd.mounts = map inMemory (lib.filter isOnRoot nixDirectories);
+      # NixOS never changes the id of an account in these files. user-ids.nix, which runs next, keeps the allocated ids.
+      system.activationScripts."00-blixard-accounts" = lib.mkIf resetsAccounts ''
+        [ -e /run/booted-system ] || rm -f /etc/group /etc/passwd /etc/shadow
+      '';
       # After a power cut, an empty file in /var/lib/nixos would keep activation from creating users.
       system.activationScripts.blixard-sync = lib.stringAfter [ "users" ] "${pkgs.coreutils}/bin/sync";
     })

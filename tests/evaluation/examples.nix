@@ -35,10 +35,10 @@ let
   # What the reader has declared before, by words of the examples that assume it.
   guest = ''config.system.stateVersion = "26.11";'';
   image = ''memoryMiB = 64; network = "backend";'';
-  database = "vms.db = { ${guest} diskMiB = 64; };";
+  database = "vms.db = { ${guest} };";
   assumptions = {
     "after = [ \"db\" ]" = database;
-    "vms.db.config =" = "vms.db = { ${guest} };";
+    "vms.db.config =" = database;
     "vms.db.diskLimits" = database;
     "vms.db.volumes" = database;
     "vms.db.hypervisor" = database;

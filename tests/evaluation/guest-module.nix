@@ -48,6 +48,13 @@ let
     "AllowGroups without root" = ssh { AllowGroups = [ "wheel" ]; };
     "DenyUsers with root" = ssh { DenyUsers = [ "root" ]; };
     "DenyGroups with root" = ssh { DenyGroups = [ "ro?t" ]; };
+    "no PAM, and no password of root" = ssh { UsePAM = false; };
+    "other files of keys" = {
+      services.openssh.authorizedKeysFiles = lib.mkForce [ "/etc/keys" ];
+    };
+    "a firewall that is forced shut" = {
+      networking.firewall.allowedTCPPorts = lib.mkForce [ ];
+    };
     "no public keys" = ssh { PubkeyAuthentication = false; };
     "a second factor" = ssh { AuthenticationMethods = "publickey,keyboard-interactive"; };
     "AllowUsers in extraConfig" = extraConfig "allowusers joe";

@@ -55,6 +55,27 @@ in
             9100
           ]
       );
+  "defaults from several modules merge" =
+    withDefaults
+      (lib.mkMerge [
+        defaults
+        {
+          requires.rack = lib.mkDefault "1";
+          rootMiB = lib.mkIf false 64;
+          volumes.moveOnDrain = lib.mkIf true true;
+        }
+      ])
+      {
+        config = { };
+        requires.rack = lib.mkDefault "2";
+      }
+      (
+        { entry, ... }:
+        entry.requires.zone == "a"
+        && entry.requires.rack == "2"
+        && entry.diskMiB == 4096
+        && entry.volumes.moveOnDrain
+      );
   "a default for guests leaves prebuilt runners alone" =
     withDefaults (removeAttrs defaults [ "network" ])
       {

@@ -34,6 +34,21 @@ let
         && facts.entry.diskMiB == 1064
         && facts.guest.fileSystems."/var/lib".device == "/dev/vdb";
     };
+    "a disk in the arguments that is named by its letter" = {
+      vm.host = "alpha";
+      vm.config = {
+        microvm.volumes = [ (volume "a.img") ];
+        microvm.qemu.extraArgs = [
+          "-drive"
+          "file=/dev/sdb,if=virtio"
+        ];
+        fileSystems."/data" = {
+          device = "/dev/vdc1";
+          fsType = "ext4";
+        };
+      };
+      refused = "the guest uses /dev/vdc1";
+    };
     "a stateless VM starts fresh" = {
       vm.stateless = true;
       vm.config = database;
@@ -91,6 +106,9 @@ let
       holds =
         { guest, ... }:
         !guest.users.mutableUsers
+        && lib.hasInfix "rm -f /etc/group" (
+          lib.head (lib.splitString "update-users-groups.pl" guest.system.activationScripts.script)
+        )
         && guest.boot.tmp.cleanOnBoot
         &&
           lib.subtractLists (inMemory guest) [
@@ -107,6 +125,7 @@ let
       holds =
         { guest, ... }:
         guest.users.mutableUsers
+        && !guest.system.activationScripts ? "00-blixard-accounts"
         && !guest.boot.tmp.cleanOnBoot
         && !lib.elem "/sysroot/nix/var" (inMemory guest);
     };

@@ -37,8 +37,7 @@ let
       ]
     && !replica.binScripts ? blixard-login-port
     && !guest.services.openssh.settings.PasswordAuthentication;
-  opensOn =
-    interfaces:
+  isPrivate =
     {
       entry,
       guest,
@@ -46,8 +45,14 @@ let
       ...
     }:
     entry.ready == "exec:blixard-ready"
-    && portsOf guest == [ 7426 ]
-    && guest.networking.firewall.interfaces.${interfaces}.allowedTCPPorts == [ 7426 ]
+    &&
+      portsOf guest == [
+        7426
+        7426
+      ]
+    && lib.hasInfix "login-port.nft" (
+      toString guest.systemd.services.sshd.serviceConfig.ExecStartPre
+    )
     && replica.binScripts.blixard-login-port == "#: 7426"
     && !guest.services.openssh.settings.PasswordAuthentication
     && !guest.services.openssh.settings.KbdInteractiveAuthentication;
@@ -56,14 +61,14 @@ in
 lib.mapAttrs (_: withoutRootVolume) {
   "every guest has a check, on a port that only its host reaches" = {
     vm = networked { };
-    holds = opensOn "e+";
+    holds = isPrivate;
   };
   "so has one with nftables, and with the ports of a server that it does not enable" = {
     vm = networked {
       networking.nftables.enable = true;
       services.openssh.ports = [ 2222 ];
     };
-    holds = opensOn "e*";
+    holds = isPrivate;
   };
   "that server takes no id that another account had" = {
     vm = networked { };
