@@ -1,7 +1,10 @@
 { cluster }:
 cluster {
   hosts = {
-    alpha.services.blixard.settings.node.labels.rack = "1";
+    alpha.services.blixard.settings = {
+      node.labels.rack = "1";
+      resources.cpus = 5;
+    };
     beta = { };
     gamma = { };
   };

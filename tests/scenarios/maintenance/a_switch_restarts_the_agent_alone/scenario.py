@@ -71,8 +71,33 @@ with subtest("the lease is kept by the new agent: the automatic VM outlives the 
     assert lives(alpha) == before
     observer.check()
 
-with subtest("an uninstall stops the VMs"):
-    listed = alpha.succeed("systemctl list-units --plain --no-legend --full --state=active 'blixard*'")
-    removal = switching.plan([line.split()[0] for line in listed.splitlines()], new, {})
-    alpha.succeed(f"systemctl stop {' '.join(removal.stop)}")
-    alpha.fail("systemctl is-active blixard-auto@web-0 blixard-vm@db-0")
+with subtest("a rollback to a release without blixard-disable.service stops nothing"):
+    earlier = {file: text for file, text in new.items() if file != "blixard-disable.service"}
+    assert switching.plan(["blixard-disable.service", "blixard-addresses.service"], new, earlier).stop == []
+
+with subtest("an uninstall shuts each guest down, also one that outlasts the lease, and starts none again"):
+    for name, failover, seconds in [("slow", "automatic", LEASE + 3), ("quick", "automatic", 0), ("manual", "manual", 0)]:
+        shut_down = f'trap "" TERM; sleep {seconds}; echo off >> state; exit'
+        run = f"echo running >> state; trap '{shut_down}' TERM; while :; do sleep 0.2; done"
+        runner = add_stand_in_runner(alpha, name, "qemu", run, 'kill "$MAINPID"')
+        size = "--vcpus 1 --memory 16 --memory-overhead 16 --no-kvm"
+        alpha.succeed(f"blixard vm create {name} --runner {runner} {size} --label rack=1 --failover {failover}")
+        alpha.wait_for_file(f"/var/lib/blixard/vms/{name}-0/state", timeout=MAX_WAIT)
+
+    ACTIVE = "systemctl list-units --plain --no-legend --full --state=active 'blixard*' | cut -d' ' -f1"
+    installed = {file: alpha.succeed(f"cat {UNITS}/{file}")
+                 for file in alpha.succeed(f"cd {UNITS}; ls -d blixard*.service blixard*.slice blixard*.socket blixard*.target").split()}
+    removal = switching.plan(alpha.succeed(ACTIVE).split(), installed, {})
+    # A switch has no order. In the worst, everything else has stopped before the guests begin to.
+    for name in sorted(removal.stop, key=lambda name: name == "blixard-addresses.service"):
+        alpha.succeed(f"systemctl stop {name}", timeout=MAX_WAIT)
+
+    states = {name: alpha.succeed(f"cat /var/lib/blixard/vms/{name}-0/state").split() for name in ["slow", "quick", "manual"]}
+    assert all(state == ["running", "off"] for state in states.values()), states
+    assert set(alpha.succeed(ACTIVE).split()) <= {"blixard.slice"}, alpha.succeed(ACTIVE)
+    alpha.succeed(switching.REPORT_FAILED_UNITS)
+
+with subtest("VMs start again once Blixard is enabled again"):
+    alpha.succeed("systemctl start sockets.target multi-user.target")
+    wait_for_state(beta, "slow-0", "running")
+    alpha.wait_until_succeeds("systemctl is-active blixard-auto@slow-0 blixard-disable", timeout=MAX_WAIT)
