@@ -28,7 +28,8 @@ class LoginPorts(LoginHost):
         self.assertEqual(tcp(self.app, (self.plain.ip, LOGIN), self.plain).outcome, Outcome.DROPPED)
 
         self.nft("-f -", f"""table ip own {{ chain prerouting {{
-            type nat hook prerouting priority dstnat; iifname br0 tcp dport {{ 81, {LOGIN} }} dnat to {self.web.ip}; }}; }}""")
+            type nat hook prerouting priority dstnat
+            iifname br0 tcp dport {{ 81, {LOGIN} }} dnat to {self.web.ip}; }}; }}""")
         self.assertEqual(tcp(self.outside, (ALPHA, 81), self.web).seen_ip, "10.80.0.254")
         self.assertEqual(tcp(self.outside, (ALPHA, LOGIN), self.web).outcome, Outcome.DROPPED)
 
@@ -39,9 +40,8 @@ class LoginPorts(LoginHost):
         self.assertTrue(tcp(self.plain, (self.outside.ip, 80), self.outside, source_port=LOGIN).works())
 
     def test_the_handshake_is_filtered_in_both_directions_and_ip_versions(self) -> None:
-        mac = self.outside.mac
-        self.assert_filters(self.outside, self.plain, passes={"other": ipv6(mac, ("fd00::9", "fd00::33"), TCP, segment(1, SYN))},
-                            drops={"login": ipv6(mac, ("fd00::9", "fd00::33"), TCP, segment(LOGIN, SYN))})
+        other, login = (ipv6(self.outside.mac, ("fd00::9", "fd00::33"), TCP, segment(port, SYN)) for port in (1, LOGIN))
+        self.assert_filters(self.outside, self.plain, passes={"other": other}, drops={"login": login})
         mac = self.plain.mac
         self.assert_filters(self.plain, self.outside, passes={
             "host": ipv4(mac, (self.plain.ip, ALPHA), TCP, response(SYN | ACK)),

@@ -8,6 +8,7 @@ pub mod routing_rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -75,6 +76,14 @@ pub fn lacks_ipv4_route() -> bool {
     let connected =
         UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| socket.connect((DOCUMENTATION_ADDRESS, 9)));
     connected.is_err_and(|error| error.kind() == io::ErrorKind::NetworkUnreachable)
+}
+
+/// Returns the ports from which the kernel chooses for a socket that names none.
+pub(super) fn ephemeral_ports() -> io::Result<RangeInclusive<u16>> {
+    let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
+    let mut ends = text.split_whitespace().filter_map(|port| port.parse().ok());
+    let (first, last) = ends.next().zip(ends.next()).ok_or(io::ErrorKind::InvalidData)?;
+    Ok(first..=last)
 }
 
 fn is_off(setting: &str) -> bool {

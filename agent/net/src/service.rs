@@ -37,8 +37,8 @@ use super::apply::services::Services;
 use super::apply::steps::Steps;
 use super::apply::taps::Attachments;
 use super::apply::watchdog;
-use super::facts::Facts;
 use super::facts::links::Links;
+use super::facts::{Facts, ephemeral_ports};
 use super::host_firewall;
 use super::plan::antispoof::attempts;
 use super::plan::ruleset::Table;
@@ -243,7 +243,7 @@ impl Service<'_> {
         loop {
             self.user_networks.update(self.run_dir, self.guests.installed.iter().map(|guest| &guest.unit))?;
             let started = &self.user_networks.started;
-            let result = self.tables.sync(Table::Loopback, &loopback::ruleset(started));
+            let result = self.tables.sync(Table::Loopback, &loopback::ruleset(started, &ephemeral_ports()?));
             // nftables rejects the rule of a unit that has just ended.
             if result.is_ok() || started.iter().all(UserNetwork::exists) {
                 let result = self.steps.record("close the host's ports to user networking", result);

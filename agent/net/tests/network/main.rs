@@ -57,8 +57,9 @@ fn the_rules_for_user_networking_are_the_reviewed_ones() {
         cgroup_id: 4711,
         forwards: parse(json!(["127.0.0.1:5432", "[::1]:5432"])),
     };
-    assert_rules(&[loopback::ruleset(&[network]).transaction(Table::Loopback)], "loopback.nft");
-    assert!(loopback::ruleset(&[]).is_empty());
+    let ephemeral = 32_768..=60_999;
+    assert_rules(&[loopback::ruleset(&[network], &ephemeral).transaction(Table::Loopback)], "loopback.nft");
+    assert!(loopback::ruleset(&[], &ephemeral).is_empty());
 }
 
 /// The kernel takes quadratic time to install sets.
