@@ -29,11 +29,13 @@ let
     vms =
       lib.genAttrs hypervisors (hypervisor: {
         network = "backend";
+        stateless = true;
         config.microvm = { inherit hypervisor; };
         config.system = base.system;
       })
       // {
         static = {
+          stateless = true;
           network = "backend";
           config = {
             microvm.interfaces = [
@@ -55,6 +57,7 @@ let
     networking.nftables.enable = true;
     networking.firewall.filterForward = true;
   };
+  filtersForwarding = module: (nixos module).systemd.services ? blixard-forwarding-filter;
 
   failures = lib.runTests {
     testOneLineAttachesAnyGuest = case (lib.replicate 4 "backend network:backend") (
@@ -101,6 +104,7 @@ let
           };
           vms.web = {
             network = "typo";
+            stateless = true;
             config = { };
           };
         });
@@ -127,6 +131,22 @@ let
           services.dnsmasq.settings.dhcp-range = "10.0.0.100,10.0.0.200";
           boot.kernel.sysctl."net.ipv4.ip_forward" = 0;
         });
+    testOnlyAHostThatWouldNotRouteGetsTheFilter = case [ "plain" ] (
+      lib.attrNames (
+        lib.filterAttrs (_: filtersForwarding) {
+          plain = { };
+          "no private network".services.blixard.networks = lib.mkForce { };
+          "the same key".boot.kernel.sysctl."net.ipv4.conf.all.forwarding" = lib.mkDefault 1;
+          "another key".boot.kernel.sysctl."net.ipv4.ip_forward" = true;
+          docker.virtualisation.docker.enable = true;
+          libvirt.virtualisation.libvirtd.enable = true;
+          networkd.systemd.network = {
+            enable = true;
+            networks.lan.networkConfig.IPMasquerade = "ipv4";
+          };
+        }
+      )
+    );
     testAFilteringHostIsAccepted = refuses [ ] withNftables;
     testItForwardsForTheGuests = case true (
       withNftables.boot.kernel.sysctl."net.ipv4.conf.all.forwarding"
