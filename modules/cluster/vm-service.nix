@@ -72,8 +72,8 @@ in
         Ports at which anyone who reaches the hosts reaches the ready replicas, regardless of the hosts' firewalls.
         {option}`firewall.allow` restricts the clients. The replica sees a host's address instead of the client's, unless
         {option}`service.keepClientAddress` is set. It does not require {option}`service.enable`. A NixOS guest's firewall opens
-        each `guestPort` on all interfaces, so a change of these ports or their protocols updates the guest like any change of
-        its {option}`config`, usually with a restart. Other changes restart no VM.
+        each `guestPort` on all interfaces, unless the guest has its own rule for that port. A change of these ports or their
+        protocols therefore updates the guest, usually with a restart. Other changes restart no VM.
       '';
     };
     keepClientAddress = mkOption {

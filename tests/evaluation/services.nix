@@ -181,11 +181,46 @@ let
           [ "10000-19999" ]
         ]
         [
-          firewall.allowedTCPPorts
+          (lib.remove 7426 firewall.allowedTCPPorts)
           (ranges firewall.allowedTCPPortRanges)
           (lib.elem 443 firewall.allowedUDPPorts)
           (ranges firewall.allowedUDPPortRanges)
         ];
+    testAPortThatTheGuestRestrictsStaysRestricted =
+      let
+        host = alone {
+          vms.web =
+            lib.recursiveUpdate
+              (web {
+                publish = map (at floating) [
+                  80
+                  443
+                  5432
+                  6379
+                  8001
+                  "9000-9009"
+                ];
+              })
+              {
+                config.networking.firewall = {
+                  extraInputRules = "ip saddr 10.80.0.0/24 tcp dport 5432 accept";
+                  extraCommands = "iptables -A nixos-fw -p tcp --dport 9000:9009 -s 192.0.2.80 -j ACCEPT";
+                  interfaces.wg0 = {
+                    allowedTCPPorts = [ 6379 ];
+                    allowedTCPPortRanges = [
+                      {
+                        from = 8000;
+                        to = 8009;
+                      }
+                    ];
+                    allowedUDPPorts = [ 443 ];
+                  };
+                };
+              };
+        };
+        inherit (host.services.blixard.vms.web.evaluated.config.networking) firewall;
+      in
+      case [ 80 443 ] (lib.remove 7426 firewall.allowedTCPPorts ++ firewall.allowedTCPPortRanges);
     testTheLoginPortCannotBePublished = refuses [ "TCP port 7426 of the guest" ] (alone {
       vms.web = web { publish = [ (at floating "7000-7999") ]; };
     });
