@@ -167,7 +167,7 @@ let
         {
           imports = lib.optionals vm.guestModule [
             ./login.nix
-            (import ./private-login.nix { inherit (vm) unbridgedInterfaces; })
+            ./private-login.nix
           ];
         }
         ./addresses.nix

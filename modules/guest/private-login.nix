@@ -2,7 +2,6 @@
 #
 # The server has a port of its own, which the host blocks for everyone else on the guest's taps. Port 22 stays free for the
 # guest's services, and for the connections that a router forwards.
-{ unbridgedInterfaces }:
 {
   config,
   lib,
@@ -18,17 +17,11 @@ let
   # A shared module may set options of a server that it does not enable.
   force = lib.mkOverride 10;
 
-  isBridged =
-    interface:
-    lib.elem interface.type [
-      "bridge"
-      "tap"
-    ]
-    && !lib.elem interface.id unbridgedInterfaces;
-  # The host cannot filter a macvtap, a routed tap or a network card that is passed through.
+  types = lib.catAttrs "type" microvm.interfaces;
+  # The host filters taps, but neither a macvtap nor a network card that is passed through.
   isFiltered =
-    lib.any isBridged microvm.interfaces
-    && lib.all (interface: isBridged interface || interface.type == "user") microvm.interfaces
+    (lib.elem "bridge" types || lib.elem "tap" types)
+    && !lib.elem "macvtap" types
     && !lib.any (device: device.bus == "pci") microvm.devices;
 
   isPrivate =
@@ -38,8 +31,6 @@ let
   sshdId = 61000;
 in
 {
-  _file = ./private-login.nix;
-
   config = lib.mkMerge [
     { services.openssh.enable = lib.mkOverride priority (isFiltered || microvm.vsock.cid != null); }
     (lib.mkIf isPrivate {

@@ -110,6 +110,27 @@ let
     ])
   ];
   nft = commands: "${pkgs.coreutils}/bin/env nft '${commands}'";
+  setForwarding = value: "${pkgs.runtimeShell} -c 'echo ${value} > /proc/sys/net/ipv4/ip_forward'";
+  # Removing the sysctl does not turn forwarding off, so it ends with the filter. A host that starts to route on purpose keeps
+  # the unit, and so its forwarding.
+  commands =
+    if routesOnPurpose then
+      {
+        ExecStart = nft removal;
+        ExecReload = nft removal;
+      }
+    else
+      {
+        ExecStart = [
+          (nft filter)
+          (setForwarding "1")
+        ];
+        ExecReload = nft filter;
+        ExecStop = [
+          (setForwarding "0")
+          (nft removal)
+        ];
+      };
 
   refusals =
     optional ((forwards || hasFilters) && nftables.enable && nftables.flushRuleset) ''
@@ -138,7 +159,7 @@ in
       boot.kernel.sysctl = lib.mkIf forwards { ${ownKey} = lib.mkOverride 900 true; };
 
       # Like a firewall, it is in place before any link is up, and a switch replaces its rules in one step.
-      systemd.services.blixard-forwarding-filter = lib.mkIf (forwards && !routesOnPurpose) {
+      systemd.services.blixard-forwarding-filter = lib.mkIf forwards {
         description = "Filter that limits IPv4 forwarding to Blixard's guests";
         wantedBy = [ "multi-user.target" ];
         wants = [ "network-pre.target" ];
@@ -147,12 +168,9 @@ in
         unitConfig.DefaultDependencies = false;
         reloadIfChanged = true;
         path = [ pkgs.nftables ];
-        serviceConfig = {
+        serviceConfig = commands // {
           Type = "oneshot";
           RemainAfterExit = true;
-          ExecStart = nft filter;
-          ExecReload = nft filter;
-          ExecStop = nft removal;
           CapabilityBoundingSet = [ "CAP_NET_ADMIN" ];
           NoNewPrivileges = true;
           RestrictAddressFamilies = [ "AF_NETLINK" ];

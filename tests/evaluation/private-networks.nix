@@ -57,7 +57,10 @@ let
     networking.nftables.enable = true;
     networking.firewall.filterForward = true;
   };
-  filtersForwarding = module: (nixos module).systemd.services ? blixard-forwarding-filter;
+  filtersForwarding =
+    module:
+    lib.hasInfix " drop"
+      (nixos module).systemd.services.blixard-forwarding-filter.serviceConfig.ExecReload or "";
 
   failures = lib.runTests {
     testOneLineAttachesAnyGuest = case (lib.replicate 4 "backend network:backend") (

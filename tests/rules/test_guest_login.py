@@ -16,7 +16,7 @@ class GuestLoginPort(HostTest):
         self.vpn_peer = self.add_peer(21, "tunnel0", None, "100.64.0.2")
         self.add_addresses("tunnel0", f"{IN_TUNNEL}/24")
 
-    def load(self) -> None:
+    def load(self, replacements: dict[str, str] | None = None) -> None:
         # sshd loads the rules again at each of its starts.
         for _ in range(2):
             self.nft(f"--define port={LOGIN} -f -", RULES.read_text())

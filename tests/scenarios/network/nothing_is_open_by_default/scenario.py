@@ -65,6 +65,8 @@ with subtest("the host does not route between its other links, but passes transl
     assert not connects("public", "192.168.1.77", 2049)
 
     alpha.succeed("systemctl stop blixard-forwarding-filter")
+    assert not connects("public", "192.168.1.77", 2049), "forwarding has outlived its filter"
+    alpha.succeed("echo 1 > /proc/sys/net/ipv4/ip_forward")
     assert connects("public", "192.168.1.77", 2049)
     alpha.succeed("systemctl start blixard-forwarding-filter", "systemctl reload blixard-forwarding-filter")
     assert not connects("public", "192.168.1.77", 2049)
