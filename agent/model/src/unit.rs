@@ -383,6 +383,8 @@ pub struct Unready {
     /// The guest fails only the default check: it has booted, and its service answers. `None` before the first
     /// result, so that a restart of the agent changes nothing.
     pub serves: Option<bool>,
+    /// The host has never managed to run a command in this run of the guest, and has tried for longer than a boot takes.
+    pub is_unreached: bool,
 }
 
 /// What a host does to one unit.

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use blixard_model::command::CHECK_FINDINGS_SINCE;
 use blixard_model::health::{CheckTarget, Health};
 use blixard_model::types::{InstanceId, NodeId};
 use blixard_model::unit::{CrashLoop, Observed, ObservedVm, UnitPhase};
 
 use super::{placements_here, starts};
-use crate::state::{Placement, State};
+use crate::state::{CheckRecord, Placement, State};
 
 /// Returns the readiness checks of the guests that run here, each with the health that the cluster knows.
 #[must_use]
@@ -32,8 +33,18 @@ pub fn readiness_checks(
 /// Moves the running guests whose check is advisory from `unready` to `ignored_checks`, so that they count as guests
 /// without a check.
 pub fn ignore_advisory_checks(node: NodeId, state: &State, observed: &mut Observed) {
-    let running = running_here(node, state, observed).map(|(id, ..)| id);
-    let advisory: Vec<_> = running.filter(|id| state.instances()[*id].has_advisory_check()).cloned().collect();
+    let mut advisory = Vec::new();
+    for (id, placement, _) in running_here(node, state, observed) {
+        let instance = &state.instances()[id];
+        // The report of such a guest makes its check advisory.
+        let is_unreached = observed.unready.get(id).is_some_and(|unready| unready.is_unreached)
+            && placement.has_default_check()
+            && instance.check_record() == CheckRecord::Untried
+            && state.level() >= Some(CHECK_FINDINGS_SINCE);
+        if is_unreached || instance.has_advisory_check() {
+            advisory.push(id.clone());
+        }
+    }
 
     observed.ignored_checks.clear();
     for id in advisory {

@@ -297,8 +297,12 @@ impl Host {
                 _ => UnitPhase::Running,
             };
             if phase == UnitPhase::Running && guest.up_since.is_none() {
-                let unready =
-                    Unready { why: "no response".to_owned(), was_ready: guest.stage == Stage::Unready, serves: None };
+                let unready = Unready {
+                    why: "no response".to_owned(),
+                    was_ready: guest.stage == Stage::Unready,
+                    serves: None,
+                    is_unreached: false,
+                };
                 observed.unready.insert(id.clone(), unready);
             }
             let installed = Some(guest.unit.clone());

@@ -7,6 +7,7 @@ use blixard_model::types::{CheckTiming, HealthCheck};
 use blixard_model::unit::{SLOW_START, Unready};
 
 use super::CheckError;
+use crate::guest::exec::ExecError;
 
 /// The pause after a failure is an eighth of the time spent failing, between this and the check's interval.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
@@ -16,6 +17,10 @@ const MAX_FAILURES: u32 = 3;
 const MAX_FAILING: Duration = Duration::from_secs(30);
 /// Minimum interval between changes of a guest's reported reason, because each change is a Raft log entry.
 const REASON_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a guest that shows signs of life may still be booting.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a guest that shows none. It is shorter than a deployment waits by default.
+const SILENT_BOOT_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// The readiness of one guest.
 pub(super) struct Readiness {
@@ -26,6 +31,8 @@ pub(super) struct Readiness {
     has_passed: bool,
     /// Whether a check of this run has found the guest booted and broken.
     has_been_broken: bool,
+    /// Whether a command of this run has returned an exit status.
+    has_logged_in: bool,
     /// When the current run of consecutive failures started, and its length.
     failing: Option<(Instant, u32)>,
     waiting: String,
@@ -38,6 +45,7 @@ pub(super) fn initial(check: &HealthCheck, phase: InstancePhase) -> Option<Unrea
         why: waiting_for(check),
         was_ready: phase == InstancePhase::Unready,
         serves: None,
+        is_unreached: false,
     })
 }
 
@@ -49,12 +57,21 @@ impl Readiness {
     pub fn new(check: &HealthCheck, timing: CheckTiming, unready: Option<Unready>) -> Self {
         let has_passed = unready.as_ref().is_none_or(|unready| unready.was_ready);
         let waiting = waiting_for(check);
-        Self { unready, reported_at: None, has_passed, has_been_broken: false, failing: None, waiting, timing }
+        Self {
+            unready,
+            reported_at: None,
+            has_passed,
+            has_been_broken: false,
+            has_logged_in: has_passed,
+            failing: None,
+            waiting,
+            timing,
+        }
     }
 
-    /// Returns whether the guest has finished starting, or has had much longer than a start takes.
+    /// Returns whether the guest has finished starting, or has had longer than a boot takes.
     pub fn is_past_start(&self, now: Instant) -> bool {
-        self.has_passed || self.has_been_broken || self.failing.is_some_and(|(since, _)| now - since >= SLOW_START)
+        self.has_passed || self.has_been_broken || self.failing.is_some_and(|(since, _)| now - since >= BOOT_TIMEOUT)
     }
 
     /// Returns the phase from which [`initial`] restores this readiness.
@@ -73,6 +90,7 @@ impl Readiness {
         let Err(error) = result else {
             self.unready = None;
             self.has_passed = true;
+            self.has_logged_in = true;
             self.failing = None;
             return self.timing.interval().max(took);
         };
@@ -86,10 +104,17 @@ impl Readiness {
             CheckError::Starting(_) => self.has_passed,
             _ => error.is_broken() || self.unready.as_ref().is_none_or(|unready| unready.was_ready),
         };
+        let serves = self.unready.as_ref().and_then(|unready| unready.serves);
+        self.has_logged_in |= !matches!(error, CheckError::NotRun(..));
+        let is_alive =
+            serves == Some(true) || matches!(error, CheckError::NotRun(_, ExecError::Login(_) | ExecError::NoKey));
+        let is_unreached =
+            !self.has_logged_in && failing_for >= if is_alive { BOOT_TIMEOUT } else { SILENT_BOOT_TIMEOUT };
+
         // Until its start counts as slow, it is normal that a guest is unreachable.
         let is_booting = !was_ready && error.is_unreachable() && failing_for < SLOW_START;
         let why = if is_booting { self.waiting.clone() } else { error.to_string() };
-        let next = Unready { why, was_ready, serves: self.unready.as_ref().and_then(|unready| unready.serves) };
+        let next = Unready { why, was_ready, serves, is_unreached };
         self.has_been_broken |= error.is_broken();
 
         let is_due = match &self.unready {
@@ -116,7 +141,6 @@ impl Readiness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::guest::exec::ExecError;
     use crate::health::{BROKEN, STARTING};
 
     /// A guest, and a clock that advances by the duration of each check and by the pause after it.
@@ -162,6 +186,25 @@ mod tests {
         assert_eq!(guest.shown(), Some(("exec:check failed: the guest is unreachable: no route", false)));
         guest.fail(exit(STARTING, "the guest is booting"), 10);
         assert_eq!(guest.shown(), Some(("the guest is booting", false)));
+    }
+
+    #[test]
+    fn a_guest_is_unreached_if_no_login_succeeds_within_the_time_of_a_boot() {
+        let seconds_until_unreached = |first: ExecError, later: fn() -> ExecError| {
+            let mut guest = Checked::new(false);
+            let began = guest.now;
+            guest.fail(first, 0);
+            while guest.now - began < SLOW_START {
+                guest.fail(later(), 0);
+                if guest.readiness.unready.as_ref().unwrap().is_unreached {
+                    return Some((guest.now - began).as_secs() / 60 * 60);
+                }
+            }
+            None
+        };
+        assert_eq!(seconds_until_unreached(ExecError::NoAddress, || ExecError::NoAddress), Some(180));
+        assert_eq!(seconds_until_unreached(ExecError::NoAddress, || ExecError::Login("denied".to_owned())), Some(60));
+        assert_eq!(seconds_until_unreached(exit(STARTING, "the guest is booting"), || ExecError::NoAddress), None);
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub fn failed_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<Unready> {
     let last = last_switch(run_dir, vm).filter(|last| last.to == vm.runner)?;
     // Whether a guest with failed units still serves is for its check to find out.
     let serves = if last.has_failed_units { None } else { Some(false) };
-    Some(Unready { why: last.failure?, was_ready: true, serves })
+    Some(Unready { why: last.failure?, was_ready: true, serves, is_unreached: false })
 }
 
 fn last_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<LastSwitch> {

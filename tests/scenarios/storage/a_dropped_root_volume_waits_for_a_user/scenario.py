@@ -2,10 +2,11 @@
 
 hosts = [alpha, beta, gamma]
 NEXT = "/root/next.json"
+GUEST = "case $0 in *-stateful/*) truncate --size 1M root.img ;; esac; exec tail -f /dev/null"
 
 
 def vm(*releases, **options):
-    runners = [[add_stand_in_runner(host, name, "qemu", "exec tail -f /dev/null") for host in hosts][0] for name in releases]
+    runners = [[add_stand_in_runner(host, name, "qemu", GUEST) for host in hosts][0] for name in releases]
     return {"system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 32, "kvm": False,
             "minHealthySeconds": 0, "runners": runners} | options
 
@@ -56,12 +57,20 @@ with subtest("the plan names a VM that loses its rollback or its failover, or fi
 with subtest("a second replica waits for blixard vm update, even across a restart"):
     declare(stateful)
     wait_for_release(stateful)
+    alpha.wait_until_succeeds("blixard volume ls | grep -q web-0", timeout=MAX_WAIT)
     [waits] = warnings(scaled)
     assert "blixard vm update web" in waits, waits
     declare(scaled)
     problem = wait_for_problem(alpha, "update-waiting")
+    assert warnings(stateful | {"vcpus": 2}) == [], "returning to one replica costs nothing"
     alpha.succeed("blixard vm restart web-0", timeout=MAX_WAIT)
     first, second = status(alpha)["vms"]
     assert (first["runner"], first["node"], second["state"]) == (stateful["runners"][0], home, "pending"), (first, second)
     follow_hint(alpha, problem, "vm update")
     wait_for_release(scaled)
+
+with subtest("with one replica again, the VM returns to its root volume"):
+    alpha.succeed(f"blixard vm move web-0 --to {others[0]}", timeout=MAX_WAIT)
+    declare(stateful)
+    wait_for_release(stateful)
+    assert row(status(alpha)["vms"], "instance", "web-0")["node"] == home

@@ -132,9 +132,9 @@ fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
         let mut units = observed(&fixture, if booting { UnitPhase::Starting } else { UnitPhase::Running }, 0, None);
         units.booting.extend(booting.then(|| id("web-0")));
         units.paused.extend(paused.then(|| id("web-0")));
-        units
-            .unready
-            .extend(fails.then(|| (id("web-0"), Unready { why: String::new(), was_ready: false, serves: None })));
+        units.unready.extend(fails.then(|| {
+            (id("web-0"), Unready { why: String::new(), was_ready: false, serves: None, is_unreached: false })
+        }));
         assert_eq!(readiness_checks(HERE, &fixture.state, &units).len(), usize::from(is_checked));
         starting(HERE, &fixture.state, &units).remove(&id("web-0")).map(|timeout| timeout.map(|time| time.as_secs()))
     };
@@ -155,7 +155,9 @@ fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
 fn the_default_start_timeout_ends_with_the_boot_notification() {
     let fixture = cluster(7, VmSpec { notifies: true, ready: "tcp://10.0.0.9:22".parse().ok(), ..vm("web", 1) });
     let mut units = observed(&fixture, UnitPhase::Running, 0, None);
-    units.unready.insert(id("web-0"), Unready { why: String::new(), was_ready: false, serves: None });
+    units
+        .unready
+        .insert(id("web-0"), Unready { why: String::new(), was_ready: false, serves: None, is_unreached: false });
     assert_eq!(starting(HERE, &fixture.state, &units)[&id("web-0")], None);
     units.unnotified.insert(id("web-0"));
     assert_eq!(starting(HERE, &fixture.state, &units)[&id("web-0")], Some(Duration::from_secs(900)));

@@ -164,6 +164,12 @@ impl Capacity {
         spec: &VmSpec,
         constraints: &Constraints,
     ) -> Result<(), UnfitReason> {
+        if spec.root_volume
+            && let Some(home) = state.volumes_on(id).filter(|home| *home != placement.node)
+        {
+            return Err(UnfitReason::Volumes { on: state.nodes()[&home].name.clone() });
+        }
+
         // Hosts get a new private network one after another, and moving for it would crowd the first. So a missing
         // network is the reason only if nothing else is, not even capacity.
         let mut networks = Ok(());

@@ -114,7 +114,7 @@ impl State {
                 return Some(VolumeLocation { node, volumes: instance.volumes() });
             }
             // An instance that is running without volumes gets new ones on its current node, not its retained ones.
-            if instance.placement.is_some() {
+            if instance.placement.is_some() && !self.returns_to_root_volume(id) {
                 return None;
             }
         }

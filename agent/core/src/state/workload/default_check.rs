@@ -7,6 +7,7 @@
 //! 2. An advisory check becomes binding once the guest has passed it for `minHealthySeconds`, but not during the update
 //!    to the release that passed.
 //! 3. A check that has been passed stays binding for as long as the VM keeps it.
+//! 4. The check of a new VM is binding, unless a host cannot log in to its guest before any replica has passed.
 
 use blixard_model::command::{CHECK_FINDINGS_SINCE, InstancePhase};
 use blixard_model::manifest::VmSpec;
@@ -77,9 +78,11 @@ impl State {
         }
         let instance = &self.instances[id];
         let is_passing = instance.placement.as_deref().is_some_and(Placement::passes_default_check);
+        let is_ignored = instance.placement.as_deref().and_then(Placement::ignored_check_failure).is_some();
 
         let next = match instance.check_record() {
-            CheckRecord::Untried if was_passing || is_passing => CheckRecord::Passed,
+            CheckRecord::Untried if was_passing || is_passing => return self.record_first_pass(&id.vm),
+            CheckRecord::Untried if is_ignored => CheckRecord::ADVISORY,
             CheckRecord::Advisory { passing_since: None } if is_passing => {
                 CheckRecord::Advisory { passing_since: Some(at) }
             }
@@ -87,6 +90,14 @@ impl State {
             _ => return,
         };
         self.update_instance(id, |extras| extras.check_record = next);
+    }
+
+    /// Records that a VM's guest can pass the check. A replica that its host cannot log in to is then faulty.
+    fn record_first_pass(&mut self, name: &VmName) {
+        let untried = self.instances_of(name).filter(|(_, instance)| instance.check_record() == CheckRecord::Untried);
+        for id in untried.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.update_instance(&id, |extras| extras.check_record = CheckRecord::Passed);
+        }
     }
 
     /// Returns the record of an instance whose guest stops passing the check at `at`, or has stopped.

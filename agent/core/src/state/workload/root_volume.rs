@@ -5,6 +5,7 @@
 //! 2. Until then, the instance restarts, fails over and is replicated by the spec with the root volume, and no added
 //!    replica starts.
 //! 3. A failed update that gives a VM its first volume is rolled back, unless a replica has become ready with it.
+//! 4. An instance that gets its root volume back returns to the host that has kept it.
 
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, VmName};
@@ -30,6 +31,12 @@ impl State {
             }
             _ => Some(declared),
         }
+    }
+
+    /// Returns whether an instance should have a root volume, and a host has kept its earlier volumes.
+    pub(crate) fn returns_to_root_volume(&self, id: &InstanceId) -> bool {
+        self.retained_volumes(id).is_some_and(|kept| kept.volumes.exist)
+            && self.volume_spec(id).is_some_and(|spec| spec.root_volume)
     }
 
     /// Returns whether the update of a VM would drop its root volume, and waits for a user.

@@ -70,5 +70,5 @@ pub fn explained(instance: &Instance, declared: Option<&HealthCheck>) -> String 
         Some(why) => format!("; it fails now: {why}"),
         None => String::new(),
     };
-    format!("its readiness check {check} is only advisory, because the previous release had not passed it{result}")
+    format!("its readiness check {check} is only advisory, because the guest has not proven that it can pass{result}")
 }

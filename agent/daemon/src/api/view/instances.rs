@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_cluster::server;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm, may_run_elsewhere};
-use blixard_core::state::{CachedState, Instance, Owner, Placement, State, StopReason, Vm};
+use blixard_core::state::{CachedState, Instance, Owner, Placement, StartBlocker, State, StopReason, Vm};
 use blixard_model::command::RunnerPresence;
 use blixard_model::health::Health;
 use blixard_model::manifest::VmSpec;
@@ -408,6 +408,11 @@ fn explain_pending(
         return;
     }
     let Some(spec) = state.desired_spec(id) else { return };
+    // No host's reason matters while the replica may not start at all.
+    if state.start_blocker(id, &spec) == Some(StartBlocker::WaitingUpdate) {
+        instance.reason = UnfitReason::Blocked(StartBlocker::WaitingUpdate).to_string();
+        return;
+    }
     let is_unique =
         state.standby(id).is_some() || state.start_blocker(id, &spec).is_some() || state.needs_admission(id);
     let key = (id.vm.clone(), state.volumes_on(id), is_unique.then_some(id.replica));

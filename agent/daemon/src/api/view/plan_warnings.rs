@@ -10,7 +10,8 @@ use super::rollouts::{root_volume_hint, root_volume_wait};
 pub fn of_manifest(before: &State, after: Option<&State>, manifest: &Manifest) -> Vec<String> {
     let mut warnings = Vec::new();
     for (vm, spec) in &manifest.vms {
-        let current = before.vm(vm).map(|known| known.spec);
+        // While an update waits, the VM does not run what it declares.
+        let current = before.volume_spec(&InstanceId { vm: vm.clone(), replica: 0 });
         if let Some(current) = &current {
             warnings.extend(first_volume(before, vm, current, spec));
         }
@@ -46,7 +47,7 @@ fn first_volume(state: &State, vm: &VmName, current: &VmSpec, spec: &VmSpec) -> 
         if loses_failover { "; it also no longer fails over, unless it has volumes.replicas = 2" } else { "" };
     let remedy = if spec.root_volume { "; a VM without data can set stateless = true" } else { "" };
     Some(format!(
-        "{vm} gets its first volume, so it loses its automatic rollback: from then on, a failed update halts{failover}{remedy}"
+        "{vm} gets a volume, so it loses its automatic rollback: from then on, a failed update halts{failover}{remedy}"
     ))
 }
 

@@ -29,8 +29,12 @@ fn observe(fixture: &mut Fixture, guest: Guest) {
                 .vms
                 .insert(id.clone(), ObservedVm { phase: UnitPhase::Running, installed, restarts: 0, last_exit: None });
             if guest != Guest::Passing && placement.has_default_check() {
-                let unready =
-                    Unready { why: format!("{guest:?}"), was_ready: guest == Guest::FailedUnit, serves: None };
+                let unready = Unready {
+                    why: format!("{guest:?}"),
+                    was_ready: guest == Guest::FailedUnit,
+                    serves: None,
+                    is_unreached: guest == Guest::NoLogin,
+                };
                 observed.unready.insert(id.clone(), unready);
             }
         }
@@ -133,6 +137,22 @@ fn the_check_is_advisory_for_a_vm_that_was_stopped_and_for_its_later_replicas() 
     fixture.propose(set_running(true));
     run(&mut fixture, Guest::NoLogin);
     assert_eq!(["web-0", "web-1"].map(|name| fixture.placement(name).unwrap().phase), [InstancePhase::Running; 2]);
+}
+
+#[test]
+fn a_new_vm_that_its_host_cannot_log_in_to_has_no_check_unless_a_replica_has_passed() {
+    let phases = |fixture: &Fixture| ["web-0", "web-1"].map(|name| fixture.placement(name).unwrap().phase);
+    let unreached = running(checked("first"), Guest::NoLogin);
+    assert_eq!(phases(&unreached), [InstancePhase::Running; 2]);
+    assert!(unreached.state.instances().values().all(Instance::has_advisory_check));
+    assert_eq!(phases(&running(checked("first"), Guest::FailedUnit)), [InstancePhase::Unready; 2]);
+
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.declare(&[("web", checked("first"))]);
+    fixture.settle();
+    fixture.report("web-0", InstancePhase::Running);
+    run(&mut fixture, Guest::NoLogin);
+    assert_eq!(phases(&fixture), [InstancePhase::Starting; 2]);
 }
 
 #[test]

@@ -137,6 +137,30 @@ fn after_a_halted_update_the_instance_waits_with_the_release_that_has_used_its_d
 }
 
 #[test]
+fn an_instance_that_gets_its_root_volume_back_returns_to_it() {
+    for has_moved in [false, true] {
+        let mut fixture = Fixture::with_db(3, &stateful("a", 1));
+        let volumes = fixture.state.volumes_of(&id("db-0"));
+        declare(&mut fixture, &vm("b", 1));
+        fixture.propose(Command::ControlRollout { vm: name(), back: false });
+        fixture.run();
+        fixture.run();
+        if has_moved {
+            fixture.set_node(1, Availability::Cordoned);
+            restart(&mut fixture);
+            fixture.run();
+            fixture.set_node(1, Availability::Active);
+        }
+        assert_eq!(fixture.node_of("db-0") != Some(1), has_moved);
+
+        fixture.declare(&[("db", stateful("c", 1))]);
+        let after = outcome(&fixture);
+        assert!(runs(&after, &stateful("c", 1)));
+        assert_eq!((after.volumes_on(&id("db-0")), after.volumes_of(&id("db-0"))), (Some(NodeId(1)), volumes));
+    }
+}
+
+#[test]
 fn a_user_is_not_asked_again_once_the_root_volume_is_dropped() {
     let mut fixture = Fixture::with_db(2, &stateful("a", 1));
     declare(&mut fixture, &vm("b", 1));
