@@ -35,7 +35,7 @@ in
       }
     ];
 
-    # A VM keeps the primary group that it was placed with, so the membership is explicit.
+    # A running hypervisor keeps the primary group that it was started with, so the membership is explicit.
     users.groups.blixard-vm = lib.mkIf (vms.group == "blixard-vm") { members = [ vms.user ]; };
 
     # A start closes the directory of its instance. This closes those of running and stopped instances, and set-aside volumes.

@@ -109,6 +109,22 @@ pub struct Systemd<N> {
     clocks: ClockSyncs,
 }
 
+/// Gives the installed VMs the configured group. A VM that systemd restarts would otherwise return its directory to the
+/// group with which it was placed.
+fn update_groups(run_dir: &RunDir, account: &Account) {
+    for instance in run_dir.instances_with(RunDir::vm) {
+        let file = run_dir.vm(&instance);
+        let Ok(Some(installed)) = file.read() else { continue };
+        // Only the user that runs a hypervisor can shut it down.
+        if installed.account.user != account.user || installed.account.group == account.group {
+            continue;
+        }
+        if let Err(error) = file.write(&InstalledVm { account: account.clone(), ..installed }) {
+            tracing::warn!(%instance, %error, "cannot change the group of a VM");
+        }
+    }
+}
+
 impl<N: NixStore> Systemd<N> {
     /// Connects to the system bus, and stays connected until this is dropped.
     ///
@@ -128,6 +144,7 @@ impl<N: NixStore> Systemd<N> {
         let services = Services { bus, control_dir: settings.control_dir.clone() };
         let volumes = VolumeDir::new(&settings.data_dir);
         let run_dir = RunDir::new(&settings.run_dir);
+        update_groups(&run_dir, &settings.vms);
         let stopped = RecentExits::default();
         let pruner = Pruner::default();
         let mobility = MobilityCache::default();

@@ -147,6 +147,15 @@ with subtest("other members of the group kvm can read nothing in a VM's director
     restart("web")
     alpha.fail(f"{as_member} cat {web}/data.img")
 
+    # The launcher takes the group from this file when systemd restarts a VM that an earlier release has placed.
+    installed = "/run/blixard/vms/web-0.json"
+    alpha.succeed(f"""sed -i -E 's/("group": ?)"blixard-vm"/\\1"kvm"/' {installed}""")
+    assert json.loads(alpha.succeed(f"cat {installed}"))["account"]["group"] == "kvm"
+    alpha.succeed("systemctl restart blixard")
+    wait_for("the configured group", lambda: json.loads(alpha.succeed(f"cat {installed}"))["account"]["group"],
+             lambda group: group == "blixard-vm")
+    wait_for_cluster([alpha])
+
 with subtest("a runner with unknown paths sees only those that it names, and `plan` and `doctor` name its VM"):
     free_runner = add_runner("free", "words=$(cat /srv/photos/one)")
     upcoming = {"version": 1, "vms": wanted["vms"] | {"free": wanted["vms"]["web"] | {"runners": [free_runner]}}}
