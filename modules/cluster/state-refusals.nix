@@ -26,11 +26,16 @@ let
     !vm.wantsRootVolume
   ) " Alternatively, set the VM's option stateless = false, which gives each replica a root volume.";
 
-  # A stated size was chosen without the root volume.
-  statedSize = optional (vm.stateless == null && vm.hasRootVolume && vm.stated.diskMiB) ''
-    diskMiB is set, and the VM would also get a root volume of ${toString vm.rootMiB} MiB.
-    Remove diskMiB, or add that size to it and set the VM's option stateless = false. To keep the root file system in memory, set stateless = true.
-  '';
+  # A stated size was chosen without the root volume. shared-storage.nix refuses any size.
+  statedSize =
+    optional
+      (
+        vm.stateless == null && vm.hasRootVolume && vm.stated.diskMiB && vm.sharedStorage.mountPoint == null
+      )
+      ''
+        diskMiB is set, and the VM would also get a root volume of ${toString vm.rootMiB} MiB.
+        Remove diskMiB, or add that size to it and set the VM's option stateless = false. To keep the root file system in memory, set stateless = true.
+      '';
 
   serviceData =
     let

@@ -97,6 +97,8 @@ in
         map (each: each.image) replica.volumes == [
           "/mnt/vms/blixard/web-0/a.img"
           ".scratch/1"
+          "login.pub"
+          "/mnt/vms/blixard/web-0/blixard-root.img"
         ]
         && (lib.elemAt replica.firecracker.extraConfig.drives 1).cache_type == "Writeback";
     };
