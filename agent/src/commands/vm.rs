@@ -19,6 +19,7 @@ use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::compat::is_outdated_agent;
+use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::{InstanceState, VolumeState};
 use clap::Subcommand;
 use create::CreateArgs;
@@ -28,7 +29,7 @@ use move_instance::{MoveArgs, move_all};
 use super::volume::adopt::{AdoptArgs, adopt};
 use super::{logs, ssh, trial, volume};
 use crate::client::follow::run_until_stdout_closed;
-use crate::client::lookup::{find, get_status, named, volumes_at};
+use crate::client::lookup::{find, get_status, named, status_at, volumes_at};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
@@ -214,7 +215,8 @@ Examples:
     ///
     /// The instances are rolled back one at a time, in the same way as they are updated. Volumes keep their current
     /// data, unless --volumes is given. The rollback stays in effect until the VM's runners, resources or checks
-    /// change, or you run `blixard vm update`.
+    /// change, or you run `blixard vm update`. If the previous configuration has no root volume, the guest runs without
+    /// that data, which is kept for the next update.
     #[command(after_long_help = "\
 Examples:
   blixard vm rollback web")]
@@ -416,10 +418,25 @@ async fn steer_rollout(options: &WriteOptions, vm: &VmName, direction: Direction
     let back = direction == Direction::RollBack;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     client.steer_rollout(proto::SteerRolloutRequest { vm: vm.to_string(), back }).await.map_err(CliError::Rpc)?;
+    if back {
+        warn_of_unused_root_volume(options, vm).await;
+    }
     let to = if back { "rolled back to its previous" } else { "updated to its latest" };
     options
         .output
         .print_message(&format!("{vm} is being {to} configuration, one instance at a time; see `blixard status`"))
+}
+
+/// Prints the notice of a rollback that has left a VM without its root volume.
+async fn warn_of_unused_root_volume(options: &WriteOptions, vm: &VmName) {
+    // The rollback has begun, so the command has succeeded even if this read fails.
+    let Ok(status) = status_at(options.path(), proto::Freshness::Linearizable).await else { return };
+    for problem in &status.problem_details {
+        let is_own = problem.subject.as_ref().is_some_and(|subject| subject.name == vm.as_str());
+        if is_own && problem.is(ProblemCode::UpdateWaiting) {
+            eprintln!("warning: {}\nhint: {}", problem.message, problem.hint);
+        }
+    }
 }
 
 async fn remove(options: &WriteOptions, confirm: ConfirmOptions, names: &[VmName]) -> CliResult {

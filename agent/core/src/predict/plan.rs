@@ -3,7 +3,8 @@
 
 use std::fmt;
 
-use blixard_model::command::InstancePhase;
+use blixard_model::command::{InstancePhase, KEPT_FILES_SINCE};
+use blixard_model::format;
 use blixard_model::manifest::{Manifest, PrivateNetworks, UpdatePolicy, VmDifference, VmSpec};
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{InstanceId, StorePath};
@@ -148,6 +149,9 @@ fn removals(state: &CachedState<'_>, manifest: &Manifest) -> Vec<PlannedChange> 
             && state.node_with_volumes(&id).is_none()
     });
 
+    // The encoding of a large manifest takes long, so it is examined only during an upgrade.
+    let keeps_files = state.level() >= Some(KEPT_FILES_SINCE) || format::level_of(manifest) >= KEPT_FILES_SINCE;
+
     let mut stops = Vec::new();
     for id in state.instances().keys() {
         let is_declared = manifest.vms.get(&id.vm).is_some_and(|spec| usize::from(id.replica) < spec.runners.len());
@@ -161,6 +165,12 @@ fn removals(state: &CachedState<'_>, manifest: &Manifest) -> Vec<PlannedChange> 
             Some(node) => format!("no longer declared; its volumes stay on {}{advice}", state.name_of(node)),
             None => "no longer declared".to_owned(),
         };
+        let files = match state.saved_files().get(id) {
+            None => "",
+            Some(_) if keeps_files && !state.keeps_too_many_files() => "; its saved files are kept",
+            Some(_) => "; its saved files are deleted",
+        };
+        let why = why + files;
         stops.push(planned_change(state, manifest, id, PlannedAction::Stop, why));
     }
     stops

@@ -57,6 +57,9 @@ with subtest("the plan names a VM that loses its rollback or its failover, or fi
 with subtest("a second replica waits for blixard vm update, even across a restart"):
     declare(stateful)
     wait_for_release(stateful)
+    placed = row(status(alpha)["vms"], "instance", "web-0")
+    assert placed["failover"] == "manual", placed
+    home = placed["node"]
     alpha.wait_until_succeeds("blixard volume ls | grep -q web-0", timeout=MAX_WAIT)
     [waits] = warnings(scaled)
     assert "blixard vm update web" in waits, waits
@@ -70,7 +73,12 @@ with subtest("a second replica waits for blixard vm update, even across a restar
     wait_for_release(scaled)
 
 with subtest("with one replica again, the VM returns to its root volume"):
-    alpha.succeed(f"blixard vm move web-0 --to {others[0]}", timeout=MAX_WAIT)
+    away = next(host.name for host in hosts if host.name != home)
+    alpha.succeed(f"blixard vm move web-0 --to {away}", timeout=MAX_WAIT)
     declare(stateful)
     wait_for_release(stateful)
     assert row(status(alpha)["vms"], "instance", "web-0")["node"] == home
+
+with subtest("a rollback says that it leaves the root volume unused"):
+    said = alpha.succeed("blixard vm rollback web 2>&1")
+    assert "without a root volume" in said and "blixard vm update web" in said, said

@@ -139,8 +139,9 @@ impl Capacity {
 
         let failover = state.failover(spec);
         let needs_manual = Need::has_unfenced_storage(&spec.needs);
-        let changes_failover =
-            (spec.volumes.is_replicated() != placement.is_replicated || needs_manual) && failover != unit.failover;
+        let changes_storage =
+            spec.volumes.is_replicated() != placement.is_replicated || state.toggles_only_volume(id, placement, spec);
+        let changes_failover = (changes_storage || needs_manual) && failover != unit.failover;
         if changes_failover && failover == Failover::Automatic && node.lease.arming().is_none() {
             return Some(PlacementChange::Blocked(UnfitReason::NotArmed));
         }

@@ -251,13 +251,17 @@ impl State {
     fn unplace_reason(&self, id: &InstanceId, placement: &Placement) -> StopReason {
         let node = self.nodes.get(&placement.node);
         let move_target = self.standby(id).filter(|standby| matches!(standby.handover, Some(Handover::Move { .. })));
-        let is_replicated = self.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated());
+        let spec = self.desired_spec(id);
+        let is_replicated = spec.as_ref().is_some_and(|spec| spec.volumes.is_replicated());
+        let toggles_volume = spec.is_some_and(|spec| {
+            self.toggles_only_volume(id, placement, &spec) && self.failover(&spec) != placement.unit.failover
+        });
 
         if node.is_some_and(|node| node.leaving) {
             StopReason::Leaving
         } else if node.is_some_and(|node| node.availability.is_draining()) {
             StopReason::Draining
-        } else if is_replicated != placement.is_replicated && move_target.is_none() {
+        } else if (is_replicated != placement.is_replicated || toggles_volume) && move_target.is_none() {
             StopReason::FailoverChange
         } else if self.instances[id].should_move_for_crash_loop() {
             StopReason::CrashLoop

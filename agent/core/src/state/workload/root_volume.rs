@@ -6,11 +6,12 @@
 //!    replica starts.
 //! 3. A failed update that gives a VM its first volume is rolled back, unless a replica has become ready with it.
 //! 4. An instance that gets its root volume back returns to the host that has kept it.
+//! 5. The failover mode follows the root volume with the same restart.
 
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, VmName};
 
-use crate::state::{ReplicaPhase, Rollout, RolloutPhase, State};
+use crate::state::{Placement, ReplicaPhase, Rollout, RolloutPhase, State};
 
 /// The spec with which the instances of a VM keep their root volumes.
 pub(super) enum RootVolumeSpec {
@@ -37,6 +38,22 @@ impl State {
     pub(crate) fn returns_to_root_volume(&self, id: &InstanceId) -> bool {
         self.retained_volumes(id).is_some_and(|kept| kept.volumes.exist)
             && self.volume_spec(id).is_some_and(|spec| spec.root_volume)
+    }
+
+    /// Returns whether `spec` gives a placed instance a root volume as its first volume, or rolls that update back.
+    pub(crate) fn toggles_only_volume(&self, id: &InstanceId, placement: &Placement, spec: &VmSpec) -> bool {
+        if placement.request.disk_mib == 0 {
+            spec.root_volume
+        } else {
+            spec.disk_mib == 0 && self.is_rolled_back_without_root_volume(&id.vm)
+        }
+    }
+
+    /// Returns whether a VM declares a root volume, and is rolled back to a release without one.
+    pub fn is_rolled_back_without_root_volume(&self, name: &VmName) -> bool {
+        let is_back = |rollout: &Rollout| matches!(rollout.phase, RolloutPhase::RollingBack | RolloutPhase::RolledBack);
+        self.rollout(name).is_some_and(|rollout| is_back(rollout) && !rollout.last_good.root_volume)
+            && self.vm(name).is_some_and(|vm| vm.spec.root_volume)
     }
 
     /// Returns whether the update of a VM would drop its root volume, and waits for a user.

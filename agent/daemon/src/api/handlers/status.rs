@@ -93,6 +93,10 @@ fn show_lost_quorum(handle: &Handle, reply: &mut proto::StatusReply) {
 /// Adds the outlook for an upgrade of the cluster, and its problem.
 fn show_upgrade(handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
     let Some(outlook) = handle.outlook() else { return Ok(()) };
+    // The outlook is refreshed only some time after the level has been raised.
+    if handle.read(|state, _| state.level() >= Some(outlook.level)).map_err(|error| to_status(&error))? {
+        return Ok(());
+    }
     let (upgrade, problem) = handle
         .read(|state, _| (view::upgrade::upgrade(state, &outlook, now()), view::upgrade::problem(state, &outlook)))
         .map_err(|error| to_status(&error))?;

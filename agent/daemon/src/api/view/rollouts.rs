@@ -24,6 +24,7 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         let is_blocked = rollout.reason.is_empty() && hint.is_some();
 
         problems.extend(failure(state, vm, rollout));
+        problems.extend(unused_root_volume(state, vm));
         let drops_root_volume = state.awaits_root_volume_drop(vm);
         if drops_root_volume {
             let hint = root_volume_hint(vm);
@@ -62,6 +63,18 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         });
     }
     (shown, problems)
+}
+
+/// Returns a notice if a rollback leaves a VM without the root volume that it declares.
+fn unused_root_volume(state: &State, vm: &VmName) -> Option<Problem> {
+    state.is_rolled_back_without_root_volume(vm).then(|| {
+        let message = format!(
+            "{vm} is rolled back to a release without a root volume, so it runs without that data, and loses what it \
+             writes to its root file system"
+        );
+        let hint = format!("the volume is kept; run `blixard vm update {vm}` to use it again");
+        Problem::new(ProblemCode::UpdateWaiting, Subject::Vm(vm.as_str()), message, hint)
+    })
 }
 
 /// Says that the update of a VM waits because of its root volume.
@@ -148,6 +161,15 @@ fn failure(state: &State, vm: &VmName, rollout: &Rollout) -> Option<Problem> {
     let when = if state.can_resume(rollout) { "" } else { " once the rollback is complete" };
     let (code, what, hint) = match phase {
         _ if reason.is_empty() => return None,
+        RolloutPhase::Halted
+            if !rollout.last_good.root_volume && state.vm(vm).is_some_and(|vm| vm.spec.root_volume) =>
+        {
+            (
+                ProblemCode::UpdateHalted,
+                "has halted",
+                format!("run `blixard vm rollback {vm}` to start the previous one, which does not use the root volume"),
+            )
+        }
         RolloutPhase::Halted => (
             ProblemCode::UpdateHalted,
             "has halted",

@@ -93,7 +93,9 @@ pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Probl
 
 /// Returns a notice for each instance whose volumes no declaration uses.
 pub fn kept(state: &State) -> impl Iterator<Item = Problem> {
-    state.undeclared_volumes().map(move |(id, node)| {
+    // A rollback has a notice of its own, whose VM does declare the volumes.
+    let undeclared = state.undeclared_volumes().filter(|(id, _)| !state.is_rolled_back_without_root_volume(&id.vm));
+    undeclared.map(move |(id, node)| {
         let host = state.name_of(node);
         let vm = &id.vm;
         Problem::new(

@@ -181,7 +181,7 @@ impl Images<'_> {
                 word(other),
                 word(self.directory.join(other))
             ),
-            _ => "to use it, declare a volume with its name".to_owned(),
+            _ => "to use it, declare a volume with its name, or update the VM again if it was rolled back".to_owned(),
         };
         let message = format!("{name} does not use the image {} on {host}", word(image));
         self.problem(

@@ -136,9 +136,11 @@ impl UnfitReason {
             Self::CopyOutOfSync => "wait for the resync".to_owned(),
             Self::VolumesLeaving => format!("wait for the move, or run `blixard vm move {id} --cancel`"),
             Self::Blocked(StartBlocker::RunnerInUse(user)) => format!("wait until {user} is updated"),
-            Self::Blocked(StartBlocker::FailedRelease | StartBlocker::WaitingUpdate) => {
-                format!("run `blixard vm update {}`", id.vm)
-            }
+            Self::Blocked(StartBlocker::FailedRelease) => format!("run `blixard vm update {}`", id.vm),
+            Self::Blocked(StartBlocker::WaitingUpdate) => format!(
+                "to keep using the data, set stateless = false; to start without it, run `blixard vm update {}`",
+                id.vm
+            ),
             Self::AntiAffinity(other, Tenancy::Leaving) => format!("wait until {other} has left"),
             Self::AntiAffinity(other, _) if other.vm == id.vm => "add a host, or remove a replica".to_owned(),
             Self::AntiAffinity(other, _) => format!("move {other}, or make the rule a preference"),

@@ -1,7 +1,7 @@
 use blixard_model::command::{Command, InstancePhase, Reply};
 use blixard_model::manifest::UpdatePolicy;
 use blixard_model::replication::CopyReport;
-use blixard_model::types::{Availability, NodeId};
+use blixard_model::types::{Availability, Failover, NodeId};
 
 use super::*;
 use crate::state::tests::{Fixture, db, id, vm};
@@ -26,6 +26,10 @@ fn runs(state: &State, spec: &VmSpec) -> bool {
 fn declare(fixture: &mut Fixture, spec: &VmSpec) {
     fixture.declare(&[("db", spec.clone())]);
     fixture.settle();
+    if fixture.is_db_stopping() {
+        fixture.report("db-0", InstancePhase::Stopped);
+        fixture.settle();
+    }
 }
 
 /// Returns the state once hosts on which everything succeeds have nothing left to do.
@@ -161,6 +165,23 @@ fn an_instance_that_gets_its_root_volume_back_returns_to_it() {
 }
 
 #[test]
+fn a_rollback_returns_to_the_kept_root_volume() {
+    let mut fixture = Fixture::with_db(3, &stateful("a", 1));
+    declare(&mut fixture, &vm("b", 1));
+    fixture.propose(Command::ControlRollout { vm: name(), back: false });
+    fixture.run();
+    fixture.set_node(1, Availability::Cordoned);
+    restart(&mut fixture);
+    fixture.run();
+    fixture.set_node(1, Availability::Active);
+
+    assert_eq!(fixture.propose(Command::ControlRollout { vm: name(), back: true }), Reply::Done);
+    let after = outcome(&fixture);
+    assert!(runs(&after, &stateful("a", 1)));
+    assert_eq!(after.placement(&id("db-0")).unwrap().node, NodeId(1));
+}
+
+#[test]
 fn a_user_is_not_asked_again_once_the_root_volume_is_dropped() {
     let mut fixture = Fixture::with_db(2, &stateful("a", 1));
     declare(&mut fixture, &vm("b", 1));
@@ -192,7 +213,8 @@ fn a_running_vm_gets_its_first_volume_even_if_its_host_has_no_room() {
         fixture.declare(&[("db", spec.clone()), ("filler", filler)]);
         let after = outcome(&fixture);
         assert!(runs(&after, &spec) && after.rollouts().next().is_none(), "{copies} copies, full: {is_full}");
-        assert_eq!(after.volumes_on(&id("db-0")) == Some(home), !is_full);
+        assert!(!is_full || after.volumes_on(&id("db-0")) != Some(home));
+        assert_eq!(after.placement(&id("db-0")).unwrap().unit.failover == Failover::Automatic, copies == 2);
         assert_eq!(after.standby(&id("db-0")).is_some(), copies == 2);
     }
 }
@@ -202,10 +224,6 @@ fn a_failed_update_to_the_first_volume_is_rolled_back_and_the_vm_still_fails_ove
     for copies in [1, 2] {
         let mut fixture = stateless(3);
         declare(&mut fixture, &stateful("b", copies));
-        if fixture.is_db_stopping() {
-            fixture.report("db-0", InstancePhase::Stopped);
-            fixture.settle();
-        }
         fail(&mut fixture);
         assert_eq!(phase(&fixture), Some(RolloutPhase::RollingBack));
         declare(&mut fixture, &VmSpec { stop_timeout_seconds: 9.try_into().ok(), ..stateful("b", copies) });
