@@ -75,8 +75,8 @@ pub enum JobError {
     KilledAfterReplacement(InstanceId),
     #[error(
         "the backup lacks {lacking}; the other volumes were saved in {location}, and no older backup was removed\nhint: \
-         put a missing image back, or restore it; to back up the VM without a volume, list that in \
-         services.blixard.backups.exclude.{vm}",
+         to back up the VM without a volume, list it in services.blixard.backups.exclude.{vm}; if it is missing, see \
+         `blixard status`",
         vm = .instance.vm
     )]
     PartialBackup { instance: InstanceId, lacking: String, location: String },

@@ -86,7 +86,8 @@ impl BackupMetadata {
 
     /// Lists the volumes that a partial backup lacks, each with the reason.
     pub fn describe_lacking(&self) -> String {
-        let each = self.lacking.iter().map(|(image, reason)| format!("{image:?} ({})", reason.escape_debug()));
+        let each =
+            self.lacking.iter().map(|(image, reason)| format!("{image:?} ({})", reason.replace(char::is_control, " ")));
         each.take(MAX_LISTED).collect::<Vec<_>>().join(", ")
     }
 

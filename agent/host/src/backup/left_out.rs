@@ -32,7 +32,8 @@ impl LeftOut {
         let mut reasons = reasons_to_leave_out(directory, note);
         let mut found = Self::default();
         for image in excluded {
-            if reasons.remove(image).is_none() && !directory.join(image).exists() {
+            let is_known = reasons.remove(image).is_some() || note.volumes.contains_key(image);
+            if !is_known && !directory.join(image).exists() {
                 found.warnings.push(format!("backups.exclude lists {image:?}, but the VM has no such volume"));
             }
         }
@@ -91,7 +92,8 @@ fn reasons_to_leave_out(directory: &Path, note: &Note) -> BTreeMap<String, &'sta
     }
 
     // Earlier volumes and symlinks may be volumes too.
-    let mut candidates: Vec<_> = reasons.keys().chain(note.volumes.keys()).cloned().collect();
+    let earlier = note.volumes.keys().filter(|image| directory.join(image).symlink_metadata().is_ok());
+    let mut candidates: Vec<_> = reasons.keys().chain(earlier).cloned().collect();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.path().is_symlink()
             && let Ok(name) = entry.file_name().into_string()

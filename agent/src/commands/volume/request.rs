@@ -11,6 +11,7 @@ use blixard_daemon::volume_jobs::host::substitute;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api::{self as proto, Freshness};
+use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation, VolumeState};
 use blixard_sys::ErrorText;
 use blixard_volume_job::{AgentSocket, LocalOptions, PreparedJob, is_configured};
@@ -123,6 +124,9 @@ impl Place {
     ) -> Result<Vec<Request>, CliError> {
         // Use a stale read, so that backups also work without a quorum.
         let mut known = list_volumes(options, Freshness::Stale).await?;
+        if operation == VolumeOperation::Backup {
+            known.extend(lost_volumes(&stale_status(options).await?));
+        }
         let mut selected = select(&known, self.host(), names);
         if matches!(selected, Err(NotLocal::NotFound { .. })) {
             known.extend(stale_status(options).await?.instances.into_iter().filter_map(expected_volumes));
@@ -507,6 +511,25 @@ fn instance_and_host(volumes: &proto::Volumes) -> Option<(InstanceId, String)> {
 fn expected_volumes(instance: proto::Instance) -> Option<proto::Volumes> {
     let proto::Instance { name, node, volumes_host, .. } = instance;
     (!node.is_empty() && node == volumes_host).then(|| proto::Volumes { instance: name, node, ..<_>::default() })
+}
+
+/// Returns the volumes that have lost an image. If all are gone, no directory is listed, but their backup must still fail.
+fn lost_volumes(status: &proto::StatusReply) -> Vec<proto::Volumes> {
+    let mut lost = Vec::new();
+    for problem in &status.problem_details {
+        if (problem.is(ProblemCode::VolumeMissing) || problem.is(ProblemCode::VolumeDamaged))
+            && let Some(subject) = &problem.subject
+            && let Some(instance) = status.instances.iter().find(|instance| instance.name == subject.name)
+        {
+            lost.push(proto::Volumes {
+                instance: instance.name.clone(),
+                node: instance.volumes_host.clone(),
+                state: VolumeState::Used.to_string(),
+                ..<_>::default()
+            });
+        }
+    }
+    lost
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-"""A volume is neither left without disk space nor created in memory, and its loss fails the backups and shows in the status."""
+"""A volume is neither left without disk space nor created in memory, and its loss fails backups and is reported."""
 
 VMS = "/var/lib/blixard/vms"
 HOME = f"{VMS}/db-0"
@@ -35,7 +35,8 @@ with subtest("a host whose volumes would be in memory offers no disk space, unti
     assert "allow_volatile_data" in wait_for_problem(alpha, "volumes-in-memory")["hint"]
     wait_for("no disk space", lambda: status(alpha)["nodes"][0]["diskMiB"]["total"], lambda total: total == 0)
     alpha.succeed(f"{create} --disk 16M")
-    wait_for("the reason", lambda: wait_for_state(alpha, "db-0", "pending")["reason"], lambda said: "offers no disk space" in said)
+    wait_for("the reason", lambda: wait_for_state(alpha, "db-0", "pending")["reason"],
+             lambda said: "offers no disk space" in said)
     alpha.fail(f"test -e {HOME}")
 
     alpha.succeed(f"umount --lazy {VMS}")
@@ -60,9 +61,14 @@ with subtest("without that image, a backup fails, saves the other, and removes n
     alpha.succeed(f"grep formatted /srv/backup/db-0/{partial}/system.img")
     assert f'{partial} lacks "data.img"' in alpha.succeed("blixard volume backups db 2>&1")
 
-with subtest("the loss of all images is reported too"):
+with subtest("the loss of all images is reported too, and fails the nightly backup"):
     alpha.succeed(f"rm {HOME}/data.img {HOME}/system.img", f"touch {VMS}")
     wait_for("both images", lambda: wait_for_problem(alpha, "volume-missing")["message"], lambda said: "system.img" in said)
+    alpha.succeed("systemctl restart blixard")
+    alpha.wait_until_succeeds("blixard volume ls > /run/listed && ! grep db-0 /run/listed", timeout=MAX_WAIT)
+    wait_for_problem(alpha, "volume-missing")
+    alpha.fail("systemctl start blixard-backup", timeout=MAX_WAIT)
+    assert "has no volumes to copy" in alpha.fail("blixard volume backup db 2>&1", timeout=MAX_WAIT)
 
 with subtest("a restore passes over no data, and ends the problems"):
     assert f"{complete} is the last with that volume" in alpha.fail("blixard volume restore db --yes 2>&1", timeout=MAX_WAIT)

@@ -21,8 +21,9 @@ pub fn problems(Context { host, volumes, unreplicated, .. }: &Context) -> Vec<Pr
         let message = format!("the volumes of {id} on {host} lack {}", paths.join(", "));
         let hint = format!(
             "if the guest is running, do not stop it yet: its hypervisor still has a deleted image, so pause it, copy the \
-             image back from /proc/PID/fd and restart it. Otherwise put the image back, mount its disk, or restore a \
-             backup with `blixard volume restore {id} --restart`"
+             image back from /proc/PID/fd with `cp -p`, and restart it. Otherwise mount its disk, put it back with the VM \
+             user as its owner, or choose a backup from `blixard volume backups {id}` for `blixard volume restore {id} \
+             --restart --at NAME`"
         );
         problems.push(Problem::new(ProblemCode::VolumeMissing, Subject::Instance(&name), message, hint));
     }
