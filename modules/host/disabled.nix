@@ -37,14 +37,16 @@ let
     });
   unitsOf = type: map (name: "${name}.${type}");
 
-  # While this file exists, the agent cannot start a VM again.
+  # While this file exists, the agent cannot start a VM again, and the launcher records no exit.
   marker = "/run/blixard/disabling";
   startsUnlessDisabling.unitConfig.ConditionPathExists = "!${marker}";
 
-  # A shutdown has its own order, and drains the host instead. Each VM's unit is stopped as soon as its guest has exited,
+  # A shutdown has its own order, and drains the host instead. A restart of this unit stops nothing.
+  # Each VM's unit is stopped as soon as its guest has exited,
   # because an automatic restart ignores the condition.
   script = ''
     [ "$(systemctl is-system-running)" != stopping ] || exit 0
+    systemctl list-jobs --no-legend blixard-disable.service | grep -qw stop || exit 0
     touch ${marker}
     for unit in $(systemctl list-units --plain --no-legend --full --state=active,activating 'blixard-auto@*' 'blixard-vm@*' | cut -d' ' -f1); do
       { systemctl start "blixard-stop@''${unit#*@}"; systemctl stop "$unit"; } &

@@ -295,10 +295,18 @@ pub fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> 
     removed
 }
 
+/// The file in the run directory that exists while `blixard-disable.service` shuts the guests down.
+const DISABLING: &str = "disabling";
+
 /// Records how the VM's run has ended, and counts the exit for the backoff of a crash loop.
 fn record_vm_exit(run_dir: &RunDir, id: &InstanceId, unit: &VmUnit) -> Result<(), FileError> {
     let exit = exit_cause::take(run_dir, &vm_unit(id, unit.failover), &run_dir.vm_run(id));
     let exit = exit_cause::unless_powered_off(run_dir, id, exit);
+
+    // The guest has not ended by itself, so it must run again if Blixard is enabled again, whatever its restart policy.
+    if run_dir.path().join(DISABLING).exists() {
+        return Ok(());
+    }
 
     if unit.failover == Failover::Automatic && exit::is_external_kill(exit) {
         // The record names the cause of the restart. It must neither prevent nor delay that.

@@ -75,12 +75,16 @@ with subtest("a rollback to a release without blixard-disable.service stops noth
     earlier = {file: text for file, text in new.items() if file != "blixard-disable.service"}
     assert switching.plan(["blixard-disable.service", "blixard-addresses.service"], new, earlier).stop == []
 
+with subtest("a restart of the units that an uninstall begins with stops nothing"):
+    alpha.succeed("systemctl restart blixard-addresses", "systemctl restart blixard-disable")
+    assert lives(alpha) == before
+
 with subtest("an uninstall shuts each guest down, also one that outlasts the lease, and starts none again"):
     for name, failover, seconds in [("slow", "automatic", LEASE + 3), ("quick", "automatic", 0), ("manual", "manual", 0)]:
         shut_down = f'trap "" TERM; sleep {seconds}; echo off >> state; exit'
         run = f"echo running >> state; trap '{shut_down}' TERM; while :; do sleep 0.2; done"
         runner = add_stand_in_runner(alpha, name, "qemu", run, 'kill "$MAINPID"')
-        size = "--vcpus 1 --memory 16 --memory-overhead 16 --no-kvm"
+        size = "--vcpus 1 --memory 16 --memory-overhead 16 --no-kvm --restart never"
         alpha.succeed(f"blixard vm create {name} --runner {runner} {size} --label rack=1 --failover {failover}")
         alpha.wait_for_file(f"/var/lib/blixard/vms/{name}-0/state", timeout=MAX_WAIT)
 
@@ -97,7 +101,8 @@ with subtest("an uninstall shuts each guest down, also one that outlasts the lea
     assert set(alpha.succeed(ACTIVE).split()) <= {"blixard.slice"}, alpha.succeed(ACTIVE)
     alpha.succeed(switching.REPORT_FAILED_UNITS)
 
-with subtest("VMs start again once Blixard is enabled again"):
+with subtest("VMs start again once Blixard is enabled again, whatever their restart policy"):
     alpha.succeed("systemctl start sockets.target multi-user.target")
     wait_for_state(beta, "slow-0", "running")
-    alpha.wait_until_succeeds("systemctl is-active blixard-auto@slow-0 blixard-disable", timeout=MAX_WAIT)
+    for name in ["blixard-auto@slow-0", "blixard-auto@quick-0", "blixard-vm@manual-0", "blixard-disable"]:
+        alpha.wait_until_succeeds(f"systemctl is-active {name}", timeout=MAX_WAIT)
