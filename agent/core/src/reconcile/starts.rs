@@ -31,8 +31,13 @@ pub(super) fn checks<'a>(
     let booting = placements_here(node, state).filter(|(id, placement)| is_booting(id, placement, observed));
     booting.filter_map(|(id, placement)| {
         let unit = &placement.unit;
-        let timing = if unit.ready.is_some() { unit.checks.ready } else { unit.checks.live };
-        let check = boot_check(unit)?.clone();
+        // A guest may never pass an advisory check, and must not be killed for that.
+        let (check, timing) = match &unit.live {
+            Some(live) if unit.ready.is_none() || state.instances()[id].has_advisory_check() => {
+                (live.clone(), unit.checks.live)
+            }
+            _ => (unit.ready.clone()?, unit.checks.ready),
+        };
         let target = CheckTarget { check, timing, run: observed.vms.get(id)?.restarts, service_ports: None };
         Some((id.clone(), (target, Health::Starting)))
     })

@@ -561,7 +561,9 @@ impl Indexes {
             self.disk_limits.remove(id);
         }
 
-        self.standbys.set(id, instance, declared, must_evacuate);
+        let volume_spec =
+            declared.map(|spec| rollout.map_or(spec, |known| known.volume_spec(spec, id.replica, replica_phase)));
+        self.standbys.set(id, instance, volume_spec, must_evacuate);
         self.migrations.set(id, instance);
         // A rollout reserves a runner only for a replica that exists and whose VM is declared.
         let reserving_rollout = if instance.is_some() && vm.is_some() { rollout } else { None };

@@ -11,7 +11,7 @@
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, VmName};
 
-use crate::state::{Placement, ReplicaPhase, Rollout, RolloutPhase, State};
+use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State};
 
 /// The spec with which the instances of a VM keep their root volumes.
 pub(super) enum RootVolumeSpec {
@@ -26,12 +26,9 @@ impl State {
     /// one, unless that adds or drops the root volume and does not apply to the instance yet.
     pub fn volume_spec(&self, id: &InstanceId) -> Option<VmSpec> {
         let declared = self.declaring_vm(id)?.spec;
-        match self.rollout(&id.vm) {
-            Some(rollout) if rollout.last_good.root_volume != declared.root_volume && self.uses_previous_spec(id) => {
-                Some(rollout.last_good.clone())
-            }
-            _ => Some(declared),
-        }
+        let Some(rollout) = self.rollout(&id.vm) else { return Some(declared) };
+        let replica_phase = self.instances.get(id).map_or_default(Instance::replica_phase);
+        Some(rollout.volume_spec(&declared, id.replica, replica_phase).clone())
     }
 
     /// Returns whether an instance should have a root volume, and a host has kept its earlier volumes.

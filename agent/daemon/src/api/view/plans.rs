@@ -429,8 +429,9 @@ impl Planner<'_> {
                 continue;
             }
             let Some(vm) = state.vm(name) else { continue };
-            let replicas = vm.spec.runners.len();
-            let min_available = vm.spec.min_available.map_or(replicas.saturating_sub(1), usize::from);
+            let replicas = vm.spec.instances(name).filter(|id| !state.is_withheld(id)).count();
+            let all_but_one = replicas.saturating_sub(1);
+            let min_available = vm.spec.min_available.map_or(all_but_one, |least| all_but_one.min(least.into()));
 
             let up: Vec<_> = state.instances_of(name).map(|(id, _)| id).filter(|id| is_up(state, id)).collect();
             let staying = up.iter().filter(|id| !down.contains(*id)).count();
@@ -439,7 +440,7 @@ impl Planner<'_> {
             // The disruption budget does not wait for replicas that can run only on this host.
             let tied =
                 outcomes.iter().filter(|(id, outcome)| id.vm == *name && is_tied(outcome, has_other_host)).count();
-            let awaited = min_available.min(replicas - tied);
+            let awaited = min_available.min(replicas.saturating_sub(tied));
 
             if loses_replica && staying < awaited {
                 self.plan.warnings.push(format!(

@@ -3,7 +3,7 @@ use blixard_model::types::Availability;
 use blixard_model::unit::{Observed, ObservedVm, UnitPhase, Unready};
 
 use super::*;
-use crate::reconcile::{KnownAttempts, ignore_advisory_checks, report};
+use crate::reconcile::{KnownAttempts, ignore_advisory_checks, readiness_checks, report};
 use crate::state::tests::{Fixture, id, vm};
 
 /// The result of a guest's check.
@@ -153,6 +153,19 @@ fn a_new_vm_that_its_host_cannot_log_in_to_has_no_check_unless_a_replica_has_pas
     fixture.report("web-0", InstancePhase::Running);
     run(&mut fixture, Guest::NoLogin);
     assert_eq!(phases(&fixture), [InstancePhase::Starting; 2]);
+}
+
+#[test]
+fn the_liveness_check_lifts_the_start_timeout_while_the_default_check_is_advisory() {
+    let live: HealthCheck = "tcp://:80".parse().unwrap();
+    let mut fixture = running(vm("unchecked", 2), Guest::Passing);
+    fixture.declare(&[("web", VmSpec { notifies: true, live: Some(live.clone()), ..checked("first") })]);
+    fixture.settle();
+
+    let placement = fixture.placement("web-0").unwrap();
+    let unit = ObservedVm { phase: UnitPhase::Starting, installed: Some(placement.unit), restarts: 0, last_exit: None };
+    let observed = Observed { vms: [(id("web-0"), unit)].into(), booting: [id("web-0")].into(), ..Observed::default() };
+    assert_eq!(readiness_checks(placement.node, &fixture.state, &observed)[&id("web-0")].0.check, live);
 }
 
 #[test]

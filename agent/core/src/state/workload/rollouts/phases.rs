@@ -132,6 +132,20 @@ impl Rollout {
         if self.uses_last_good(replica, replica_phase) { &self.last_good } else { declared }
     }
 
+    /// See [`State::volume_spec`](crate::state::State::volume_spec).
+    pub(in crate::state) fn volume_spec<'a>(
+        &'a self,
+        declared: &'a VmSpec,
+        replica: u16,
+        replica_phase: ReplicaPhase,
+    ) -> &'a VmSpec {
+        if self.last_good.root_volume == declared.root_volume {
+            declared
+        } else {
+            self.spec(declared, replica, replica_phase)
+        }
+    }
+
     /// Returns whether the instance's next placement uses the good spec.
     pub(super) fn uses_last_good(&self, replica: u16, replica_phase: ReplicaPhase) -> bool {
         let is_new = match self.phase {

@@ -182,6 +182,21 @@ fn a_rollback_returns_to_the_kept_root_volume() {
 }
 
 #[test]
+fn a_rollback_to_a_replicated_root_volume_gets_a_standby_again() {
+    let mut fixture = Fixture::with_db(3, &stateful("a", 2));
+    declare(&mut fixture, &vm("b", 1));
+    fixture.propose(Command::ControlRollout { vm: name(), back: false });
+    let mut forecast = fixture.forecast();
+    forecast.settle().unwrap();
+    assert!(runs(forecast.state(), &vm("b", 1)));
+
+    forecast.request(Command::ControlRollout { vm: name(), back: true }).unwrap();
+    forecast.settle().unwrap();
+    assert!(runs(forecast.state(), &stateful("a", 2)));
+    assert!(forecast.state().standby(&id("db-0")).is_some_and(|standby| standby.copy.is_current()));
+}
+
+#[test]
 fn a_user_is_not_asked_again_once_the_root_volume_is_dropped() {
     let mut fixture = Fixture::with_db(2, &stateful("a", 1));
     declare(&mut fixture, &vm("b", 1));
