@@ -42,8 +42,7 @@ let
   startsUnlessDisabling.unitConfig.ConditionPathExists = "!${marker}";
 
   # A shutdown has its own order, and drains the host instead. A restart of this unit stops nothing.
-  # Each VM's unit is stopped as soon as its guest has exited,
-  # because an automatic restart ignores the condition.
+  # Each VM's unit is stopped as soon as its guest has exited, because an automatic restart ignores the condition.
   script = ''
     [ "$(systemctl is-system-running)" != stopping ] || exit 0
     systemctl list-jobs --no-legend blixard-disable.service | grep -qw stop || exit 0

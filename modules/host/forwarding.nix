@@ -110,7 +110,7 @@ let
     ])
   ];
   nft = commands: "${pkgs.coreutils}/bin/env nft '${commands}'";
-  setForwarding = value: "${pkgs.runtimeShell} -c 'echo ${value} > /proc/sys/net/ipv4/ip_forward'";
+  setForwarding = value: ''${pkgs.runtimeShell} -c "echo ${value} > /proc/sys/net/ipv4/ip_forward"'';
   # Removing the sysctl does not turn forwarding off, so it ends with the filter. A host that starts to route on purpose keeps
   # the unit, and so its forwarding.
   commands =

@@ -1,0 +1,1 @@
+[ -e /run/booted-system ] || rm -f /etc/group /etc/passwd /etc/shadow

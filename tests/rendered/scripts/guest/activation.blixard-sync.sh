@@ -1,0 +1,1 @@
+/nix/store/coreutils/bin/sync
