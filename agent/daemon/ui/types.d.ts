@@ -127,6 +127,7 @@ interface InstanceDetails {
     verdicts: Verdict[];
     move_targets?: Verdict[];
     migration?: string;
+    readiness?: string;
     rehearsal?: string;
     rules?: string;
     floating?: string[];

@@ -154,7 +154,7 @@ let
   asked.refused = "only one host has, so it could not fail over";
 
   failover = {
-    "a cluster asks about a VM that would lose its failover" = inCluster { config = { }; } asked;
+    "a cluster refuses a VM that would lose its failover" = inCluster { config = { }; } asked;
     "also if its hypervisor cannot replicate" = byDefault (
       inCluster { config.microvm.hypervisor = "cloud-hypervisor"; } asked
     );

@@ -50,9 +50,7 @@ let
         7426
         7426
       ]
-    && lib.hasInfix "login-port.nft" (
-      toString guest.systemd.services.sshd.serviceConfig.ExecStartPre
-    )
+    && lib.hasInfix "login-port.nft" (toString guest.systemd.services.sshd.serviceConfig.ExecStartPre)
     && replica.binScripts.blixard-login-port == "#: 7426"
     && !guest.services.openssh.settings.PasswordAuthentication
     && !guest.services.openssh.settings.KbdInteractiveAuthentication;
