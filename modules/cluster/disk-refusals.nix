@@ -55,7 +55,7 @@ let
 
   writable = filter (volume: !volume.readOnly) vm.persistentVolumes;
   local = lib.optionals (vm.sharedStorage.mountPoint == null) vm.ownVolumes;
-  # assertions.nix refuses a path that leaves the VM's directory.
+  # Another refusal covers a path that leaves the VM's directory.
   overlooked = filter (
     volume: builtins.match "([.]/)?[^./][^/]*|.*[.][.].*" volume.image == null
   ) local;

@@ -70,6 +70,17 @@ in
                 name.
               '';
             };
+            allow_volatile_data = mkOption {
+              type = types.nullOr types.bool;
+              default = null;
+              example = true;
+              description = ''
+                Whether this host may keep {option}`services.blixard.settings.node.data_dir` and a generated cluster secret where
+                a reboot seems to erase them. Unless it is true, the build of such a host fails, and a host whose volumes
+                would be in memory offers no disk space. Set it for a disposable host, or if the directory persists in a way
+                that the configuration does not show.
+              '';
+            };
             address = mkOption {
               type = types.nullOr (types.strMatching ".+:[0-9]{1,5}");
               default = null;

@@ -121,21 +121,5 @@ let
   };
 in
 {
-  options.services.blixard.settings = lib.mkOption {
-    type = lib.types.submodule {
-      options.node.allow_volatile_data = lib.mkOption {
-        type = lib.types.nullOr lib.types.bool;
-        default = null;
-        example = true;
-        description = ''
-          Whether this host may keep {option}`services.blixard.settings.node.data_dir` and a generated cluster secret where
-          a reboot seems to erase them. Unless it is true, the build of such a host fails, and a host whose volumes
-          would be in memory offers no disk space. Set it for a disposable host, or if the directory persists in a way
-          that the configuration does not show.
-        '';
-      };
-    };
-  };
-
   config.assertions = lib.optionals isChecked (map refusal (ofData ++ ofSecret));
 }

@@ -35,6 +35,9 @@ pub const SCRATCH: &str = ".scratch";
 pub const LOGIN_KEY_FILE: &str = "login.pub";
 /// The `NoCloud` disk that the launcher provides in the working directory.
 pub const CLOUD_INIT_DISK: &str = "cloud-init.disk";
+/// Disks that are created for each run, and could otherwise be mistaken for volumes.
+pub(crate) const RUNTIME_DISKS: [&str; 6] =
+    [SCRATCH, CLOUD_INIT_DISK, ".saved-files", ".saved-files.tmp", "credentials.disk", LOGIN_KEY_FILE];
 /// The sockets that QEMU serves in the working directory, if the script names them.
 pub const VNC_SOCKET: &str = "blixard-vnc.sock";
 pub const GUEST_AGENT_SOCKET: &str = "blixard-guest-agent.sock";

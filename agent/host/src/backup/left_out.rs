@@ -5,8 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-use crate::runner::{Runner, declared_volumes};
-use crate::volumes::cleanup::RUNTIME_DISKS;
+use crate::runner::{RUNTIME_DISKS, Runner, declared_volumes};
 use crate::volumes::dedicated::is_reserved;
 use crate::volumes::is_image;
 use crate::volumes::note::Note;

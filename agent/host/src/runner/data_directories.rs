@@ -42,7 +42,8 @@ struct Layout {
 
 /// Returns the directories that an update leaves unused. There are none unless both runners have a list.
 pub fn unused(current: &Runner, next: &Runner) -> Vec<UnusedDirectory> {
-    let (Some(current), Some(next)) = (Layout::of(current), Layout::of(next)) else { return Vec::new() };
+    let Some(current) = Layout::of(current) else { return Vec::new() };
+    let Some(next) = Layout::of(next) else { return Vec::new() };
     let volumes = current.volumes.iter().chain(&next.volumes);
     let mount_points: Vec<_> = volumes.filter_map(|volume| volume.mount_point.clone()).collect();
     current.split_at(&mount_points).unused_in(&next.split_at(&mount_points))

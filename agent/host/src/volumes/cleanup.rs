@@ -14,11 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::note::Note;
 use super::{BLOCK, GIVEN_UP, IMAGE_EXTENSIONS, VolumeDir, is_image};
-use crate::runner::{CLOUD_INIT_DISK, SCRATCH};
-
-/// Disks that are created for each run, and could otherwise be mistaken for volumes.
-pub(crate) const RUNTIME_DISKS: [&str; 6] =
-    [SCRATCH, CLOUD_INIT_DISK, ".saved-files", ".saved-files.tmp", "credentials.disk", "login.pub"];
+use crate::runner::RUNTIME_DISKS;
 
 impl VolumeDir {
     /// Returns whether a file of this name is created for each run.
@@ -132,6 +128,7 @@ mod tests {
     use blixard_model::types::Timestamp;
 
     use super::*;
+    use crate::runner::SCRATCH;
     use crate::volumes::backup_history::BackupSchedule;
 
     /// Writes a file owned by a non-root user, as a hypervisor does.

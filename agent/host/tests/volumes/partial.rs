@@ -1,7 +1,6 @@
 //! Backups that lack a volume.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 
 use blixard_host::backup::targets::Store;
 use blixard_host::backup::targets::directory::DirectoryStore;
@@ -101,10 +100,9 @@ fn no_backup_lacks_a_volume_that_is_new_excluded_renamed_or_no_longer_declared()
 fn a_volume_that_no_backup_can_contain_must_be_excluded() {
     let (_dir, mut host) = new_host();
     host.write("data.img", "monday");
-    symlink("/unmounted/big.img", host.path("big.img")).unwrap();
-    declare(&host, &["data.img", "big.img", "/dev/disk/by-id/passed-through"]);
+    declare(&host, &["data.img", "disks/big.img", "/dev/disk/by-id/passed-through"]);
     let (_, lacking) = back_up(&host, &mut host.store(), 1);
-    assert_eq!(lacking, ["/dev/disk/by-id/passed-through", "big.img"]);
+    assert_eq!(lacking, ["/dev/disk/by-id/passed-through", "disks/big.img"]);
     host.restore(None).expect("no other backup has more");
 
     host.excluded = lacking;

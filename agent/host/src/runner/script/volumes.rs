@@ -5,9 +5,8 @@ use std::path::Path;
 
 use super::{Script, fragments, words};
 use crate::runner::declared_volumes::DeclaredVolume;
-use crate::runner::{Runner, SCRATCH};
+use crate::runner::{RUNTIME_DISKS, Runner, SCRATCH};
 use crate::shell::word;
-use crate::volumes::VolumeDir;
 
 impl Runner {
     /// Describes the writable images that would start empty on another host, for a VM that states no disk space.
@@ -36,7 +35,7 @@ fn unflushed_image(config: &str) -> Option<String> {
     let config: serde_json::Value = serde_json::from_str(config).ok()?;
     for drive in config["drives"].as_array()? {
         let Some(image) = drive["path_on_host"].as_str().map(|path| path.trim_start_matches("./")) else { continue };
-        let is_temporary = image.split('/').next().is_some_and(VolumeDir::is_runtime_disk);
+        let is_temporary = image.split('/').next().is_some_and(|name| RUNTIME_DISKS.contains(&name));
         if drive["is_read_only"] != true && drive["cache_type"] != "Writeback" && !is_temporary {
             return Some(image.to_owned());
         }
