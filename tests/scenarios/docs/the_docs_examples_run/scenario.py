@@ -41,6 +41,7 @@ COVERED_ELSEWHERE = {
     " --volumes": ("a failed update", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
     "volume accept-copy": ("a lost host and a standby", "agent/tests/cli/copies.rs"),
     "volume cancel": ("a running job", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
+    "volume delete-saved-files": ("a removed guest", "tests/scenarios/storage/saved_files_outlive_their_vm/scenario.py"),
     "volume prune": ("a restic repository", "tests/scenarios/storage/hosts_share_a_restic_repository/scenario.py"),
     "volume reseed": ("a disk image", "tests/scenarios/guest/a_guest_boots_from_a_disk_image/scenario.py"),
     "volume restore-copy": ("two versions", "tests/scenarios/storage/a_replicated_vm_survives_its_host/scenario.py"),
