@@ -4,7 +4,7 @@ from manifests import amend
 from responders import replace_guests
 
 # The newest one of the agent; blixard-next has one more.
-LEVEL = 11
+LEVEL = 12
 
 hosts = [alpha, beta, gamma]
 replace_guests(hosts)

@@ -81,7 +81,7 @@ with subtest("a restart of the units that an uninstall begins with stops nothing
 
 with subtest("an uninstall shuts each guest down, also one that outlasts the lease, and starts none again"):
     for name, failover, seconds in [("slow", "automatic", LEASE + 3), ("quick", "automatic", 0), ("manual", "manual", 0)]:
-        shut_down = f'trap "" TERM; sleep {seconds}; echo off >> state; exit'
+        shut_down = f'trap "" TERM; sleep {seconds}; echo off >> state; exit 0'
         run = f"echo running >> state; trap '{shut_down}' TERM; tail -f /dev/null & wait"
         runner = add_stand_in_runner(alpha, name, "qemu", run, 'kill "$MAINPID"')
         size = "--vcpus 1 --memory 16 --memory-overhead 16 --no-kvm --restart never"

@@ -3,7 +3,7 @@
 from responders import replace_guests
 
 # The newest one of the agent; blixard-next has one more.
-LEVEL = 11
+LEVEL = 12
 
 hosts = [alpha, beta, gamma]
 replace_guests(hosts)

@@ -98,7 +98,7 @@ with subtest("a VM without volumes is rehearsed beside its full host, with the s
 
 with subtest("explain names all that a VM lacks"):
     sharing = changed("sed -i 's|-nodefaults|& -fsdev local,id=www,path=/srv/www|' bin/microvm-run")
-    alpha.succeed(f"blixard vm create files --runner {sharing} --vcpus 1 --memory 128 --no-kvm --stopped")
+    alpha.succeed(f"blixard vm create files --runner {sharing} --vcpus 1 --memory 128 --disk 0 --no-kvm --stopped")
     (explained,) = json.loads(alpha.succeed("blixard explain files --json"))["vms"]
     lacking = "an update cannot be rehearsed: it has no readiness check; it can write to the share /srv/www"
     assert explained["rehearsal"] == lacking, explained

@@ -4,7 +4,7 @@ VMS = "/var/lib/blixard/vms"
 HOME = f"{VMS}/db-0"
 RUN = """for image in system.img data.img; do [ -e $image ] || echo formatted > $image; done
 truncate -s 8M 'system.img'; truncate -s 8M 'data.img'
-trap exit TERM; tail -f /dev/null & wait"""
+trap 'exit 0' TERM; tail -f /dev/null & wait"""
 
 
 def codes():
