@@ -86,7 +86,7 @@ with subtest("an unreachable host is highlighted, with the drain and the update 
 
 with subtest("a VM that fits nowhere has a short reason, and the filter finds it"):
     crowd.run("vm", "create", "huge", "--runner", f"{stuck['runner']}-huge", "--vcpus", "1", "--memory", "1G",
-              "--no-kvm", "--label", "gpu=any")
+              "--disk", "0", "--no-kvm", "--label", "gpu=any")
     assert row(crowd.status()["vms"], "name", "huge")["reason"].endswith(" · and 290 more")
     page.keyboard.press("v")
     expect(page.get_by_role("main")).to_contain_text("Showing 500 of 1001")
