@@ -143,8 +143,8 @@ with subtest("deleted links and rules return"):
 with subtest("so do deleted files, routes and resolver settings, and the frozen DNS server is replaced"):
     bridge = beta.succeed("cat /sys/class/net/bx-front/ifindex")
     # A running network service would recreate a file before rm has removed its directory.
-    beta.succeed("systemctl freeze blixard-taps", "rm -r /run/blixard/dns /run/blixard/network")
-    beta.succeed("systemctl thaw blixard-taps", "ip route flush dev bx-front", "resolvectl revert bx-front")
+    beta.succeed("systemctl kill -s STOP blixard-taps", "rm -r /run/blixard/dns /run/blixard/network")
+    beta.succeed("systemctl kill -s CONT blixard-taps", "ip route flush dev bx-front", "resolvectl revert bx-front")
     alpha.succeed("resolvectl flush-caches")
     for host in hosts:
         host.wait_until_succeeds("cd /run/blixard && ls dns/names network/directory.json"
