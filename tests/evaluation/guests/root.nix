@@ -1,4 +1,4 @@
-# Cases for ../guests.nix: which guests get a root volume, and when a cluster asks about it.
+# Cases for ../guests.nix: which guests get a root volume, and when a cluster refuses that default.
 { lib, ... }:
 let
   inherit (import ./parts.nix) overlay volume;
@@ -151,25 +151,25 @@ let
     }
     // expectation;
   byDefault = case: lib.recursiveUpdate case { host.services.blixard.volumes.replicas = 2; };
-  asked.refused = "only one host has, so it could not fail over";
+  losesFailover.refused = "only one host has, so it could not fail over";
 
   failover = {
-    "a cluster refuses a VM that would lose its failover" = inCluster { config = { }; } asked;
+    "a cluster refuses a VM that would lose its failover" = inCluster { config = { }; } losesFailover;
     "also if its hypervisor cannot replicate" = byDefault (
-      inCluster { config.microvm.hypervisor = "cloud-hypervisor"; } asked
+      inCluster { config.microvm.hypervisor = "cloud-hypervisor"; } losesFailover
     );
-    "a cluster that replicates does not ask" = byDefault (
+    "a cluster that replicates accepts it" = byDefault (
       inCluster { config = { }; } { holds = { entry, ... }: entry.volumes.replicas == 2; }
     );
-    "an answer" = inCluster {
+    "a VM that states stateless is accepted" = inCluster {
       stateless = false;
       config = { };
     } { holds = hasRoot; };
-    "a pinned VM is not asked" = inCluster {
+    "a pinned VM is accepted" = inCluster {
       host = "alpha";
       config = { };
     } { holds = hasRoot; };
-    "a VM with a volume is not asked, and does not start to replicate" = inCluster {
+    "a VM with a volume is accepted, and does not start to replicate" = inCluster {
       config.microvm.volumes = [ (volume "a.img") ];
     } { holds = facts: hasRoot facts && !facts.entry ? volumes; };
   };
