@@ -35,6 +35,11 @@ TOPICS = {
 NEEDS = {"file": "secret", "directory": "share", "link": "macvtap link", "mount": "shared storage", "usb": "USB device"}
 
 
+class NeedsFullDeployment(Failure):
+    def __init__(self, message: str, hint: str = FULL_DEPLOYMENT) -> None:
+        super().__init__(message, hint)
+
+
 def amend(manifest: Table, deployed: Table, source: Table, names: list[str]) -> Table:
     """Returns the manifest with the entries that these VMs have in the source.
 
@@ -43,16 +48,16 @@ def amend(manifest: Table, deployed: Table, source: Table, names: list[str]) -> 
     for name in names:
         require_declared(name, deployed, source)
     if source["modulesHash"] != deployed["modulesHash"]:
-        raise Failure("the flake has another version of Blixard than the hosts", FULL_DEPLOYMENT)
+        raise NeedsFullDeployment("the flake has another version of Blixard than the hosts")
     settings = {key: value for key, value in manifest.items() if key not in OF_VMS}
     if keys := differing_keys(settings, source["clusterSettings"]):
         if keys == ["cluster"]:
             keys = [f"cluster.{key}" for key in differing_keys(settings["cluster"], source["clusterSettings"]["cluster"])]
-        raise Failure(f"settings of the whole cluster have changed: {', '.join(keys)}", FULL_DEPLOYMENT)
+        raise NeedsFullDeployment(f"settings of the whole cluster have changed: {', '.join(keys)}")
 
     for name in names:
         if topics := changed_topics(deployed["summaries"][name], source["parts"][name]["summary"]):
-            raise Failure(f"hosts or other VMs depend on these changes of {name}: {', '.join(topics)}", FULL_DEPLOYMENT)
+            raise NeedsFullDeployment(f"hosts or other VMs depend on these changes of {name}: {', '.join(topics)}")
 
     vms = manifest["vms"] | {name: source["parts"][name]["entry"] for name in names}
     for runner, count in Counter(runners_of(vms)).items():
@@ -65,9 +70,10 @@ def require_declared(name: str, deployed: Table, source: Table) -> None:
     is_deployed = name in deployed["summaries"]
     if name in source["names"]:
         if not is_deployed:
-            raise Failure(f"{name} is a new VM, which the hosts must know", FULL_DEPLOYMENT)
+            raise NeedsFullDeployment(f"{name} is a new VM, which the hosts must know")
     elif is_deployed:
-        raise Failure(f"the flake no longer declares {name}", f"to remove the VM, {FULL_DEPLOYMENT}")
+        raise NeedsFullDeployment(f"the flake does not declare {name}, which is deployed",
+                                  f"to remove the VM, {FULL_DEPLOYMENT}")
     else:
         raise Failure(f"the flake declares no VM named {name!r}", f"use one of: {', '.join(source['names'])}")
 

@@ -1,20 +1,18 @@
 """Says what is new in a VM's new runner: the versions of packages, the units, and the revision of the flake."""
 
-import contextlib
 import json
 import re
-import shlex
 from collections import defaultdict
 from pathlib import PurePosixPath
 
-from amendment import runners_of
+from checkout import Checkout
 from declared import plan_command
 from facts import Table
+from history import History, Release
 from remote import Host, printable, script_file
 from systems import Texts, parse_subjects
 
-# By runner, because a revision in the manifest would change that with each commit.
-REVISIONS = "/var/lib/blixard-deploy/revisions.json"
+NO_DIFFERENCE = "no package version and no unit"
 MAX_LISTED = 12
 # As in Nix, a version starts at the first hyphen that no letter follows, and the name of an output may follow it.
 VERSIONED_PATH = re.compile(r"[^-]+-(?P<package>.+?)-(?P<version>[^A-Za-z].*?)(-([a-z]+|lib32|lib64))?")
@@ -27,20 +25,26 @@ def planned_instances(host: Host, manifest: str, status: Table) -> list[Table]:
     return [instance for instance in status.get("vms", []) if instance["instance"] in planned]
 
 
-def show_changes(hosts: list[Host], instances: list[Table], vms: Table, revision: str | None) -> None:
+def show_changes(hosts: list[Host], instances: list[Table], vms: Table, history: History, checkout: Checkout) -> None:
     """Prints the changes of each of these VMs, from the runner that an instance has now to its declared one."""
-    revisions = read_revisions(hosts)
     updates = {}
     for instance in instances:
         declared = vms.get(instance["name"], {}).get("runners", [])[instance["replica"]:]
         if declared and instance["runner"] not in ("", declared[0]):
-            updates[instance["name"]] = (instance["runner"], declared[0])
+            updates[instance["name"]] = (instance, declared[0])
 
-    for name, (old, new) in sorted(updates.items()):
-        heading = f"changes in {name}"
-        if revision or old in revisions:
-            heading += f", from revision {revisions.get(old, 'unknown')} to {revision or 'unknown'}"
-        print(printable("\n  ".join([f"{heading}:", *compare(hosts, old, new)])), flush=True)
+    for name, (instance, new) in sorted(updates.items()):
+        heading = f"changes in {name}{describe_revisions(history.running(instance), checkout)}:"
+        print(printable("\n  ".join([heading, *compare(hosts, instance["runner"], new)])), flush=True)
+
+
+def describe_revisions(running: Release, checkout: Checkout) -> str:
+    """Two dirty trees of one commit differ, so it says whose uncommitted changes each has."""
+    if not running.revision and not checkout.commit:
+        return ""
+    old = running.short + (f" with uncommitted changes by {running.author}" if running.is_dirty else "")
+    new = Release(checkout.commit).short + (" with the uncommitted changes in this checkout" if checkout.is_dirty else "")
+    return f", from revision {old} to {new}"
 
 
 def compare(hosts: list[Host], old: str, new: str) -> list[str]:
@@ -55,7 +59,7 @@ def compare(hosts: list[Host], old: str, new: str) -> list[str]:
             command = f"nix store diff-closures {old} {new}"
             lines[MAX_LISTED:] = [f"and {len(lines) - MAX_LISTED} more packages; on {host.name}, run `{command}`"]
         if found["old"]["exists"] and found["new"]["exists"]:
-            return lines + unit_changes(found["old"], found["new"]) or ["no package version and no unit"]
+            return lines + unit_changes(found["old"], found["new"]) or [NO_DIFFERENCE]
         return [*lines, "the guest's own packages and units are not known, because the runner does not refer to them"]
     return ["not known, because no host has both runners"]
 
@@ -109,26 +113,3 @@ def files_by_unit(checksums: str) -> dict[str, set[str]]:
         is_drop_in = path.parent.suffix == ".d"
         files[path.parent.stem if is_drop_in else path.name].add(line)
     return files
-
-
-def read_revisions(hosts: list[Host]) -> dict[str, str]:
-    """Reads the record of every host, because one may have been skipped. It is only for the plan, so it may be damaged."""
-    revisions: dict[str, str] = {}
-    for host in hosts:
-        with contextlib.suppress(ValueError, TypeError):
-            revisions |= json.loads(host.read("read the revisions", f"cat {REVISIONS} 2> /dev/null || true"))
-    return revisions
-
-
-def record_revision(hosts: list[Host], status: Table, vms: Table, names: list[str], revision: str | None) -> None:
-    """Records that the named VMs are from this revision. The runners of instances stay known, because an update may fail."""
-    in_use = {instance["runner"] for instance in status.get("vms", [])} | set(runners_of(vms))
-    revisions = {runner: known for runner, known in read_revisions(hosts).items() if runner in in_use}
-    if revision:
-        revisions |= dict.fromkeys(runners_of({name: vms[name] for name in names}), revision)
-    if not revisions:
-        return
-
-    text = shlex.quote(json.dumps(revisions))
-    for host in hosts:
-        host.run("record the revision", f"mkdir -p {PurePosixPath(REVISIONS).parent}; printf %s {text} > {REVISIONS}")

@@ -4,6 +4,7 @@ No host is switched if one would lose something that it needs to boot or to be r
 A new system becomes a host's boot default only once the host admits a new SSH login with it. Otherwise the host reboots into
 its previous system.
 With --vm, it changes only that VM, and switches no host.
+No VM is changed or removed if this Git checkout lacks the commit from which it was deployed.
 """
 
 import argparse
@@ -15,15 +16,17 @@ import shlex
 from pathlib import Path
 
 import declared
-from changes import planned_instances, record_revision, show_changes
+from changes import planned_instances, show_changes
+from checkout import COMMIT_ID
 from evaluation import Flake, build_systems
 from facts import Table, is_of_another_machine
+from history import read_current, read_history, record_author
 from lock import Locks
 from outcome import errors_of, find_member, has_members, has_quorum, read_status, report, wait_for_status
+from overwrites import ask_about_uncommitted, refuse_overwrites, replaced_releases, show_uncommitted
 from preview import (
     ask_about_removals,
     ask_about_unused_directories,
-    read_vms,
     record_losses,
     refuse_losses,
     show_losses,
@@ -33,6 +36,7 @@ from preview import (
 )
 from rehearsal import rehearse
 from remote import COPY_HINT, Failure, Host, Unreachable, read_hosts, run_app, script_file, shared_connections
+from rollbacks import ask_about_repeats, rolled_back, show_ended_rollbacks
 from switch import cancel_reboot, switch
 from vm_deployment import deploy_vms
 
@@ -55,6 +59,8 @@ def argument_parser() -> argparse.ArgumentParser:
                         help="first update each changed VM on an offline copy of its data, and stop if that fails")
     parser.add_argument("--accept-loss", action="append", default=[], metavar="HOST",
                         help="deploy although this host loses something that it may need to boot or to be reached")
+    parser.add_argument("--overwrite", action="append", default=[], metavar="COMMIT",
+                        help="change or remove the VMs that were deployed from this commit, although the checkout lacks it")
     return parser
 
 
@@ -65,6 +71,8 @@ def main() -> None:
         parser.error("--timeout must be positive")
     if arguments.vm and (arguments.boot or arguments.accept_loss):
         parser.error("--vm installs no system, so --boot and --accept-loss do not apply")
+    if not all(COMMIT_ID.fullmatch(commit) for commit in arguments.overwrite):
+        parser.error("--overwrite requires a commit id of at least 7 digits")
     listed = read_hosts()
     hosts = [host for host in listed if host.name not in arguments.skip]
     if not hosts or len(hosts) + len(set(arguments.skip)) != len(listed):
@@ -109,10 +117,21 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
     member, status = find_member(hosts)
     warn_of_unlisted(status, {host.name for host in hosts} | set(arguments.skip))
     manifests = {host: system + declared.MANIFEST for host, system in systems.items()}
-    vms = read_vms(member, manifests[member]) or {}
+    new = declared.read_json(member, manifests[member]) or {}
+    vms = new.get("vms", {})
+    history = read_history(member, status)
+    current = read_current(hosts, history)
+
     removed = show_plan(member, manifests[member], status)
-    show_changes(hosts, planned_instances(member, manifests[member], status), vms, flake.revision)
-    unused = show_unused_directories(manifests) if status.get("nodes") else []
+    instances = planned_instances(member, manifests[member], status)
+    show_changes(hosts, instances, vms, history, flake.checkout)
+    repeated = show_ended_rollbacks(hosts, rolled_back(member, status, history, current), instances, vms)
+    unused = show_unused_directories(manifests, status) if status.get("nodes") else []
+
+    # Systems without a manifest change no VM.
+    replaced = list(replaced_releases(history, current, new)) if new else []
+    refuse_overwrites(replaced, flake.checkout, arguments.overwrite)
+    authors = show_uncommitted(replaced, member.user)
     refuse_losses(losses, arguments.accept_loss)
     if arguments.rehearse:
         rehearse(member, manifests[member], is_dry_run=arguments.dry_run)
@@ -121,20 +140,22 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
 
     ask_about_removals(removed)
     ask_about_unused_directories(unused)
+    ask_about_repeats(repeated)
+    ask_about_uncommitted(authors)
     record_losses(losses)
-    record_revision(hosts, status, vms, list(vms), flake.revision)
+    record_author(manifests, flake.checkout, vms=[])
     for host, manifest in manifests.items():
         declared.forget_superseded(host, manifest)
 
     install(members_first(systems, status), locks, is_for_next_boot=arguments.boot, timeout=arguments.timeout)
     if arguments.boot:
         if any(declared.declared_path(host, manifest) != manifest for host, manifest in manifests.items()):
-            print("warning: the changes of --vm outlast the reboot; to undo them, deploy without --boot")
+            print("warning: the changes of --vm outlast the reboot, because the new systems declare the same VMs as before")
         print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
         return
 
-    # A host that returns to its previous system needs its amendment, so that is removed last. Every host offers its manifest
-    # again, because an unchanged one causes no reload, and the return to an earlier one may wait for most hosts.
+    # A failed switch returns to the previous system, so an amendment that both share is removed last. Every host offers its
+    # manifest again, because an unchanged one causes no reload, and the return to an earlier one may wait for most hosts.
     for host in hosts:
         declared.undo(host)
     report(hosts, errors_of(status), arguments.timeout)

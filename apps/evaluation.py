@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from checkout import Checkout
 from facts import Table
 from gc_roots import GcRoots
 from remote import SOURCES, Failure, Host, try_nix
@@ -28,7 +29,7 @@ class Flake:
         self.roots = GcRoots()
         metadata = read_metadata()
         self._version = version_of(metadata)
-        self.revision = short_revision(metadata)
+        self.checkout = Checkout(metadata)
 
         # Outside Git, any file is part of the flake, even a log of this command. In Git, a copy would lack the revision.
         self._reference = self._copy_to_store(metadata) if metadata.get("locked", {}).get("type") == "path" else "."
@@ -105,11 +106,6 @@ def read_metadata() -> Table:
 def version_of(metadata: Table) -> Table:
     """Returns the fields that change with the flake's files. With lazy trees, `locked` ignores uncommitted edits."""
     return {field: metadata.get(field) for field in ("locked", "fingerprint")}
-
-
-def short_revision(metadata: Table) -> str | None:
-    commit, separator, suffix = (metadata.get("revision") or metadata.get("dirtyRevision") or "").partition("-")
-    return f"{commit[:10]}{separator}{suffix}" or None
 
 
 def to_nix(value: object) -> str:

@@ -13,6 +13,7 @@ from remote import Failure, Host, printable
 # The code and the subject of each.
 Errors = set[tuple[str, str]]
 FAILED_UPDATES = {"update-blocked", "update-halted", "update-rolled-back"}
+HELD_UPDATE = "update-held"
 CRASHES = {"instance-crash-loop", "instance-failed"}
 POLL_SECONDS = 1
 
@@ -36,8 +37,7 @@ def report(hosts: list[Host], known: Errors, timeout: int, vms: list[str] | None
     done = "all hosts have switched" if vms is None else "all hosts declare the change"
     if has_quorum(status) and not is_current:
         raise Failure(f"{done}, but the cluster runs another manifest than theirs",
-                      f"on {hosts[0].name}, see `blixard manifest ls`; "
-                      f"to replace it, run `blixard apply {declared_path(hosts[0])}`")
+                      f"follow the hints in the status; on {hosts[0].name}, `blixard manifest ls` shows who has applied it")
     if any(code in FAILED_UPDATES for code, _ in errors_of(status)):
         raise Failure(f"{done}, but the update of a VM has failed", "follow the hints in the status")
     if held := held_updates(status):
@@ -53,7 +53,7 @@ def only(vms: list[str] | None, status: Table) -> Table:
         return status
     updates = [update for update in status.get("updates", []) if update["vm"] in vms]
     problems = [each for each in status.get("problemDetails", [])
-                if each["code"] not in FAILED_UPDATES or vm_of(each["subject"]) in vms]
+                if each["code"] not in {*FAILED_UPDATES, HELD_UPDATE} or vm_of(each["subject"]) in vms]
     instances = [instance for instance in status.get("vms", []) if instance["name"] in vms]
     return status | {"vms": instances, "updates": updates, "problemDetails": problems}
 
@@ -162,18 +162,24 @@ def update_states(status: Table) -> set[str]:
 
 
 def held_updates(status: Table) -> dict[str, str]:
-    """Returns why each update waits that the cluster holds back, such as one that would drop a root volume."""
+    """Returns the next step for each update that the cluster or a host holds back, such as one that would leave data."""
     waiting = [update for update in status.get("updates", []) if update["state"] == "waiting"]
-    return {update["vm"]: update["reason"] for update in waiting if update.get("reason")}
+    held = {update["vm"]: update["reason"] for update in waiting if update.get("reason")}
+    problems = [each for each in status.get("problemDetails", []) if each["code"] == HELD_UPDATE]
+    return held | {vm_of(each["subject"]): each["hint"] for each in problems}
 
 
 def has_ended(status: Table, hosts: list[Host], known: Errors) -> bool:
+    # A VM that an operator has rolled back is in the same state as after a failure, but has no such problem.
+    has_failed = any(code in ("update-halted", "update-rolled-back") for code, _ in errors_of(status))
+    if has_failed and update_states(status) & {"halted", "returned"}:
+        return True
+
     # The new replicas of an update that is held back stay pending, so only the other VMs are awaited.
     held = held_updates(status)
     instances = [instance for instance in status.get("vms", []) if instance["name"] not in held]
     problems = [each for each in status.get("problemDetails", []) if vm_of(each["subject"]) not in held]
-    others = status | {"vms": instances, "problemDetails": problems}
-    return bool(update_states(status) & {"halted", "returned"}) or is_ready(others, hosts, known)
+    return is_ready(status | {"vms": instances, "problemDetails": problems}, hosts, known)
 
 
 def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:

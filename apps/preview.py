@@ -4,6 +4,7 @@ import contextlib
 import json
 import shlex
 import sys
+from collections import defaultdict
 
 from boot_losses import boot_losses
 from declared import MANIFEST, plan_command, read_json
@@ -15,6 +16,8 @@ from uplink_losses import uplink_losses
 BOOTED = "/run/booted-system"
 # One loss per line. Like the booted system, it lasts until the next boot.
 ACCEPTED = "/run/blixard-deploy.accepted"
+# The feature level from which hosts hold an update that would leave a data directory behind.
+HOLDS_SINCE = 12
 
 
 def show_losses(host: Host, system: str, *, is_for_next_boot: bool = False) -> list[str]:
@@ -97,20 +100,26 @@ def has_data(vm: Table, declared: Table) -> bool:
     return bool(vm["volumesNode"] or vm["diskMiB"] or is_on_shared_storage)
 
 
-def show_unused_directories(manifests: dict[Host, str], vms: list[str] | None = None) -> list[str]:
-    """Prints and returns the data directories that all or these new guests no longer use, each as INSTANCE:PATH."""
-    unused: set[str] = set()
+def show_unused_directories(manifests: dict[Host, str], status: Table, vms: list[str] | None = None) -> list[str]:
+    """Prints the data directories that all or these new guests no longer use. Returns the VMs that have any."""
+    unused = defaultdict(set)
     # A host knows only the runners that it has, and that of a pinned VM may be on no other.
     for host, manifest in manifests.items():
         # A host without an agent, or with an older one, has no such plan.
         plan = host.read("read the plan", f"{plan_command(manifest)} --json 2> /dev/null || true")
         with contextlib.suppress(ValueError):
             for each in json.loads(plan).get("unusedDirectories", []):
-                if vms is None or each["instance"].rpartition("-")[0] in vms:
-                    unused.add(f"{each['instance']}:{each['path']}")
+                vm = each["instance"].rpartition("-")[0]
+                if vms is None or vm in vms:
+                    unused[vm].add(each["path"])
 
-    if unused:
-        print(printable(f"warning: this leaves data directories unused: {', '.join(sorted(unused))}"), flush=True)
+    holds_updates = (status.get("cluster") or {}).get("featureLevel", 0) >= HOLDS_SINCE
+    for vm, paths in sorted(unused.items()):
+        if holds_updates:
+            outcome = f"its update waits for `blixard vm update {vm}`, unless it returns to an earlier release"
+        else:
+            outcome = "nothing holds that update until Blixard is upgraded on all hosts"
+        print(printable(f"warning: {vm} would leave the data in {', '.join(sorted(paths))} behind; {outcome}"), flush=True)
     return sorted(unused)
 
 
@@ -119,9 +128,9 @@ def ask_about_removals(removed: list[str]) -> None:
         ask(f"Remove {', '.join(removed)}?", "to keep a VM, declare it again under its name")
 
 
-def ask_about_unused_directories(unused: list[str]) -> None:
-    if unused:
-        ask(f"Stop using {', '.join(unused)}?", "migrate the data, or keep each service on its directory")
+def ask_about_unused_directories(vms: list[str]) -> None:
+    if vms:
+        ask(f"Deploy {', '.join(vms)} anyway?", "migrate the data, or keep each service on its directory")
 
 
 def ask(question: str, hint: str) -> None:

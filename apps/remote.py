@@ -31,6 +31,7 @@ class Failure(Exception):
     def __init__(self, message: str, hint: str) -> None:
         super().__init__(printable(f"error: {message}\nhint: {hint}"))
         self.message = message
+        self.hint = hint
 
 
 class Unreachable(Failure):
@@ -102,16 +103,20 @@ class Host:
         message = f"{self.name}: cannot {step}: {errors.strip() or f'exit status {status}'}"
         lacks_sudo = status and self.user != "root" and re.search(r"^sudo(-rs)?: |sudo: .*not found", errors, re.MULTILINE)
         if status == SSH_ERROR or lacks_sudo:
-            raise Unreachable(message,
-                              f"{self.login_hint}; to deploy without it, run `nix run .#deploy -- --skip {self.name}`")
+            raise Unreachable(message, f"{self.login_hint}; to continue without it, add `--skip {self.name}`")
         if status:
             raise Failure(message, f"fix that on {self.name}, and run this command again")
 
-    def receive(self, paths: list[str], failure: Failure) -> None:
-        """Copies store paths to the host, with their closures. Only root may import paths without a signature."""
+    @property
+    def store(self) -> str:
+        """Returns the URL of the host's store. Only root may import paths without a signature."""
         program = "" if self.user == "root" else "?remote-program=sudo%20-n%20nix-daemon"
-        store = f"ssh-ng://{self.user}@{self.bracketed}{program}"
-        nix(failure, "copy", "--substitute-on-destination", "--no-check-sigs", "--to", store, *paths)
+        return f"ssh-ng://{self.user}@{self.bracketed}{program}"
+
+    def receive(self, paths: list[str], failure: Failure, source: "Host | None" = None) -> None:
+        """Copies store paths to the host, with their closures, from the workstation or through it from another host."""
+        origin = ["--from", source.store] if source else []
+        nix(failure, "copy", "--substitute-on-destination", "--no-check-sigs", *origin, "--to", self.store, *paths)
 
     def log_out(self) -> None:
         """Closes the shared connection, so that the next command is a new login."""

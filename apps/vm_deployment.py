@@ -10,16 +10,19 @@ import shlex
 import sys
 
 import declared
-from amendment import FULL_DEPLOYMENT, amend, runners_of
-from changes import planned_instances, record_revision, show_changes
-from declared import MANIFEST, declared_path, read_json
+from amendment import FULL_DEPLOYMENT, NeedsFullDeployment, amend, runners_of
+from changes import planned_instances, show_changes
+from declared import MANIFEST, read_json
 from evaluation import Flake, build_parts, without_contexts
 from facts import Table
+from history import History, Release, read_current, read_history, record_author
 from lock import Locks
-from outcome import current_hash, errors_of, find_member, has_quorum, manifest_hash, report
+from outcome import errors_of, find_member, has_quorum, report
+from overwrites import ask_about_uncommitted, catch_up_hint, refuse_overwrites, replaced_releases, show_uncommitted
 from preview import ask_about_unused_directories, show_plan, show_unused_directories, warn_of_unlisted
 from rehearsal import rehearse
 from remote import COPY_HINT, Failure, Host, printable
+from rollbacks import ask_about_repeats, rolled_back, show_ended_rollbacks
 
 SUMMARIES = "/etc/blixard/summaries.json"
 BOOT_DEFAULT = "/nix/var/nix/profiles/system"
@@ -30,24 +33,37 @@ def deploy_vms(hosts: list[Host], flake: Flake, locks: Locks, arguments: argpars
     member, status = find_member(hosts)
     if not has_quorum(status):
         raise Failure("the cluster has no quorum, or does not exist yet", f"see `blixard status`, or {FULL_DEPLOYMENT}")
-    system_manifest, deployed = read_system(hosts)
-    old = read_current(hosts, member)
+    history = read_history(member, status)
     warn_of_unlisted(status, {host.name for host in hosts} | set(arguments.skip))
 
-    new, built = evaluate_and_build(flake, names, old, deployed)
+    try:
+        system_manifest, deployed = read_system(hosts)
+        old = require_current(hosts, history)
+        new, built = evaluate_and_build(flake, names, old, deployed)
+    except NeedsFullDeployment as failure:
+        # The difference may be a colleague's change, which a full deployment from this checkout would undo.
+        if hint := catch_up_hint(history, flake.checkout):
+            raise Failure(failure.message, f"{hint}. If this error remains, {failure.hint}") from None
+        raise
+    replaced = list(replaced_releases(history, old, new))
+    refuse_overwrites(replaced, flake.checkout, arguments.overwrite)
+
     amended = {name: vm for name, vm in new["vms"].items() if vm != system_manifest["vms"].get(name)}
     changed = {name: new["vms"][name] for name in names}
     manifests = {}
     for host in hosts:
-        require_earlier_runners(host, {name: vm for name, vm in amended.items() if name not in names})
         manifests[host] = stage(host, new, amended | changed, built, is_dry_run=arguments.dry_run)
+        copy_missed_runners(host, hosts, {name: vm for name, vm in amended.items() if name not in names}, history)
 
     # Only a host with the new runners can tell whether a guest must restart.
     planner = max([member, *hosts], key=lambda host: len(runnable(host, changed)))
     require_valid(planner, manifests[planner])
     show_plan(planner, manifests[planner], status)
-    show_changes(hosts, planned_instances(planner, manifests[planner], status), changed, flake.revision)
-    unused = show_unused_directories(manifests, names)
+    instances = planned_instances(planner, manifests[planner], status)
+    show_changes(hosts, instances, changed, history, flake.checkout)
+    repeated = show_ended_rollbacks(hosts, rolled_back(member, status, history, old), instances, changed)
+    authors = show_uncommitted(replaced, member.user)
+    unused = show_unused_directories(manifests, status, names)
     print("Other VMs and the hosts stay as they are, even if they share a changed module.", flush=True)
     if arguments.rehearse:
         rehearse(planner, manifests[planner], is_dry_run=arguments.dry_run, vms=names)
@@ -55,7 +71,9 @@ def deploy_vms(hosts: list[Host], flake: Flake, locks: Locks, arguments: argpars
         return
 
     ask_about_unused_directories(unused)
-    record_revision(hosts, status, new["vms"], names, flake.revision)
+    ask_about_repeats(repeated)
+    ask_about_uncommitted(authors)
+    record_author(manifests, flake.checkout, names)
     for host in hosts:
         locks.check(host)
         declared.declare(host, manifests[host])
@@ -69,26 +87,29 @@ def read_system(hosts: list[Host]) -> tuple[Table, Table]:
         manifest = read_json(host, MANIFEST)
         summaries = read_json(host, SUMMARIES)
         if manifest is None or summaries is None:
-            raise Failure(f"{host.name}: its system is from an older Blixard, or has no manifest from lib.mkManifest",
-                          FULL_DEPLOYMENT)
+            raise NeedsFullDeployment(
+                f"{host.name}: its system is from an older Blixard, or has no manifest from lib.mkManifest")
         if read_json(host, BOOT_DEFAULT + MANIFEST) not in (None, manifest):
             raise Failure(f"{host.name}: its boot default declares other VMs, so a reboot would undo the change",
-                          f"reboot it, or {FULL_DEPLOYMENT}")
+                          "finish the deployment that has left it: after --boot, reboot the host; after a failure, "
+                          f"{FULL_DEPLOYMENT} from the same commit or a later one")
         found.append((manifest, summaries))
         if found[-1] != found[0]:
-            raise Failure(f"the systems of {hosts[0].name} and {host.name} declare different VMs", FULL_DEPLOYMENT)
+            raise NeedsFullDeployment(f"the systems of {hosts[0].name} and {host.name} declare different VMs")
     return found[0]
 
 
-def read_current(hosts: list[Host], member: Host) -> Table:
-    """Returns the cluster's current manifest from a host that has it. After an interrupted deployment, only some do."""
-    wanted = current_hash(member)
-    for host in hosts:
-        for path in dict.fromkeys([declared_path(host), MANIFEST]):
-            if wanted and manifest_hash(host, path) == wanted and (manifest := read_json(host, path)):
-                return manifest
-    raise Failure("the cluster runs a manifest that none of these hosts has, so --vm could change other VMs too",
-                  f"see `blixard manifest ls`; to return to the flake, {FULL_DEPLOYMENT}")
+def require_current(hosts: list[Host], history: History) -> Table:
+    if current := read_current(hosts, history):
+        return current
+    if not history.heads:
+        raise NeedsFullDeployment("the cluster has no manifest yet")
+    head = history.heads[-1]
+    origin = Release.parse(head.get("release")).person or head["from"]
+    raise Failure(f"the cluster runs a manifest from {origin} that none of these hosts has, so --vm could change other "
+                  "VMs too",
+                  "`blixard manifest ls` shows what it has changed; make the same changes in the flake, and only then "
+                  f"{FULL_DEPLOYMENT}")
 
 
 def evaluate_and_build(flake: Flake, names: list[str], old: Table, deployed: Table) -> tuple[Table, list[str]]:
@@ -110,12 +131,26 @@ def runnable(host: Host, vms: Table) -> Table:
     return {name: vm for name, vm in vms.items() if not host.is_witness and vm.get("host") in (None, host.name)}
 
 
-def require_earlier_runners(host: Host, vms: Table) -> None:
-    """Fails if the host lacks a runner of these amended VMs, because an earlier deployment has skipped it."""
+def copy_missed_runners(host: Host, hosts: list[Host], vms: Table, history: History) -> None:
+    """Gives the host the runners of these amended VMs, if an earlier deployment has skipped it.
+
+    They come from another host, because this flake may declare other ones.
+    """
     for name, vm in runnable(host, vms).items():
-        if host.read("look for runners", f"nix-store --check-validity --print-invalid {shlex.join(vm['runners'])}").strip():
-            raise Failure(f"{host.name}: it has missed an earlier change of {name}; no host was changed",
-                          f"add `--vm {name}`, or {FULL_DEPLOYMENT}")
+        if has_paths(host, vm["runners"]):
+            continue
+        source = next((other for other in hosts if other != host and has_paths(other, vm["runners"])), None)
+        if source is None:
+            author = history.declared.get(name, Release()).author
+            host.say(f"warning: none of these hosts has the runner of {name}, so {author} must deploy that VM again")
+            continue
+        host.say(f"copying the runners of {name} from {source.name}")
+        uncopied = Failure(f"{host.name}: cannot copy the runners of {name}; no host was changed", COPY_HINT)
+        host.receive(vm["runners"], uncopied, source)
+
+
+def has_paths(host: Host, paths: list[str]) -> bool:
+    return not host.read("look for runners", f"nix-store --check-validity --print-invalid {shlex.join(paths)}").strip()
 
 
 def stage(host: Host, manifest: Table, vms: Table, built: list[str], *, is_dry_run: bool) -> str:

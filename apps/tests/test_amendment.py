@@ -29,7 +29,7 @@ class Amendments(unittest.TestCase):
     def test_each_refusal_names_its_cause(self):
         for cause, change in {
             "another version of Blixard": {"modulesHash": "b"},
-            "no longer declares web": {"names": ["db"]},
+            "does not declare web": {"names": ["db"]},
             "have changed: networks": {"clusterSettings": {"version": 1, "networks": {}}},
             "web: pinned host, share /srv, network backend": {"summary": {"host": "alpha", "needs": ["directory:/srv"]}},
             "web: somethingNew": {"summary": {"somethingNew": 1}},

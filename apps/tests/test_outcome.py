@@ -13,7 +13,7 @@ from remote import Failure
 SUBJECT = {"kind": "instance", "name": "web-0"}
 
 
-def conclude(current="own", state="running", update=None, error=None, vms=None, reason=None):
+def conclude(current="own", state="running", update=None, error=None, vms=None, reason=None, held=None):
     """Reports on a cluster that had the same status before the deployment."""
     status = {
         "cluster": {"quorum": True},
@@ -22,6 +22,8 @@ def conclude(current="own", state="running", update=None, error=None, vms=None, 
         "updates": [{"vm": "web", "state": update, "reason": reason}] if update else [],
         "problemDetails": [{"code": error, "subject": SUBJECT, "severity": "error"}] if error else [],
     }
+    if held:
+        status["problemDetails"].append({"code": "update-held", "subject": held, "severity": "error", "hint": "ask for it"})
     responses = {"status": status, "manifest": {"heads": [{"hash": "own"}, {"hash": current}]},
                  "check-manifest": {"hash": "own"}}
 
@@ -65,6 +67,19 @@ class Outcomes(unittest.TestCase):
             return has_ended(status, [], set())
 
         self.assertEqual([has_ended_with("starting"), has_ended_with("running")], [False, True])
+
+    def test_an_update_that_a_host_holds_fails_with_the_hint_of_its_problem(self):
+        for subject in [SUBJECT, {"kind": "vm", "name": "web"}]:
+            self.assertRaisesRegex(Failure, "web waits\nhint: ask for it", conclude, update="waiting", held=subject)
+            conclude(update="waiting", held=subject, vms=["db"])
+
+    def test_a_rollback_by_an_operator_does_not_end_the_wait_for_other_vms(self):
+        vms = [{"name": "web", "instance": "web-0", "state": "running"},
+               {"name": "db", "instance": "db-0", "state": "starting"}]
+        status = {"cluster": {"quorum": True}, "nodes": [], "vms": vms, "updates": [{"vm": "web", "state": "returned"}]}
+        self.assertFalse(has_ended(status, [], set()))
+        failure = {"code": "update-rolled-back", "subject": SUBJECT, "severity": "error"}
+        self.assertTrue(has_ended(status | {"problemDetails": [failure]}, [], set()))
 
     def test_the_manifest_of_the_hosts_must_be_current(self):
         self.assertRaisesRegex(Failure, "another manifest", conclude, current="other")

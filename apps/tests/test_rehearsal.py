@@ -1,6 +1,5 @@
 """Which results of a rehearsal stop a deployment."""
 
-import argparse
 import contextlib
 import io
 import json
@@ -45,7 +44,7 @@ class Rehearsals(LocalHostTest):
         plan = json.dumps({"unusedDirectories": [{"instance": "db-0", "path": "/var/lib/postgresql/16"}]})
         self.program("blixard", f"case $2 in /pinned/*) echo '{plan}';; /old/*) echo {{}};; *) exit 1;; esac")
         systems = {Host(name, "192.0.2.1"): f"/{name}" for name in ["down", "old", "pinned"]}
-        arguments = argparse.Namespace(dry_run=False, skip=[], boot=False, accept_loss=[], rehearse=False, timeout=1)
+        arguments = deploy.argument_parser().parse_args([])
         steps = dict.fromkeys(["check_survey", "share_secret", "install", "report", "copy_systems"], mock.DEFAULT)
         with (
             mock.patch.multiple(deploy, build_systems=lambda *_: systems, **steps,
@@ -54,8 +53,12 @@ class Rehearsals(LocalHostTest):
             mock.patch.multiple("sys", stdin=mock.Mock(isatty=lambda: True, readline=lambda: "n"), stderr=self.output),
         ):
             self.assertRaisesRegex(Failure, "cancelled", deploy.deploy, list(systems), mock.Mock(), mock.Mock(), arguments)
-        self.assertIn("Stop using db-0:/var/lib/postgresql/16? [y/N]", self.output.getvalue())
+        self.assertIn("db would leave the data in /var/lib/postgresql/16 behind; nothing holds", self.output.getvalue())
+        self.assertIn("Deploy db anyway? [y/N]", self.output.getvalue())
         mocks["install"].assert_not_called()
+
+        deploy.show_unused_directories({self.host: "/pinned/manifest"}, {"cluster": {"featureLevel": 12}})
+        self.assertIn("behind; its update waits for `blixard vm update db`", self.output.getvalue())
 
     def test_any_other_status_is_a_warning_and_a_terminal_is_asked(self):
         for count, status in enumerate([1, 2, 3, 127], 1):
@@ -66,7 +69,7 @@ class Rehearsals(LocalHostTest):
 
     def test_a_failure_stops_the_deployment_before_any_switch(self):
         self.program("blixard", "exit 4")
-        arguments = argparse.Namespace(dry_run=False, skip=[], boot=False, accept_loss=[], rehearse=True, timeout=1)
+        arguments = deploy.argument_parser().parse_args(["--rehearse"])
         steps = dict.fromkeys(["check_survey", "share_secret", "install", "report", "copy_systems"], mock.DEFAULT)
         with mock.patch.multiple(deploy, build_systems=lambda *_: {self.host: "/system"}, **steps,
                                  show_losses=lambda *_, **__: [], show_plan=lambda *_: [],

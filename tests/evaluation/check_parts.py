@@ -146,10 +146,10 @@ class Parts(unittest.TestCase):
 
     def test_a_change_during_the_evaluation_is_refused(self):
         flake = Flake(self.hosts)
-        self.assertEqual(flake.revision, check_install.shell("git rev-parse HEAD", Path())[:10])
+        self.assertEqual(flake.checkout.commit, check_install.shell("git rev-parse HEAD", Path()).strip())
         Path("edition").write_text("half")
         self.assertRaisesRegex(Failure, "has changed during", flake.evaluate_vms, ["prebuilt"])
-        self.assertEqual(Flake(self.hosts).revision, f"{flake.revision}-dirty")
+        self.assertEqual([flake.checkout.is_dirty, Flake(self.hosts).checkout.is_dirty], [False, True])
 
     def test_the_templates_commented_lines_work(self):
         self.assertTrue(self.whole["manifest"]["vms"]["web"]["sharesStore"])

@@ -22,6 +22,7 @@ WEIGHTS: dict[str, float] = {
     "scenario a_guest_keeps_its_root_volume": 1,
     "scenario getting_started_works_as_written": 1,
     "scenario one_vm_is_deployed_alone": 0.8,
+    "scenario no_checkout_undoes_a_colleague": 0.8,
     "scenario the_docs_examples_run": 0.8,
     "scenario firewalls_match_their_model": 0.8,
     "scenario a_cluster_heals_during_maintenance": 0.8,

@@ -3,6 +3,7 @@
 Its store is in its own directory. A derivation finds only BusyBox, as /bin/sh and /bin/busybox.
 """
 
+import copy
 import os
 import shutil
 import subprocess
@@ -67,10 +68,23 @@ class Workstation:
                          f"echo '{key}' > /home/{USER}/.ssh/authorized_keys")
             host.wait_for_open_port(22)
 
+    def git(self, *arguments: str) -> str:
+        command = ["git", "-c", "user.name=test", "-c", "user.email=", *arguments]
+        return subprocess.check_output(command, cwd=self.flake, env=self._environment, text=True).strip()
+
     def commit(self) -> str:
         """Commits the flake, and returns the revision."""
-        script = "git init -q; git add .; git -c user.name=test -c user.email= commit -qm test; git rev-parse HEAD"
-        return subprocess.check_output(["sh", "-ec", script], cwd=self.flake, env=self._environment, text=True).strip()
+        self.git("init", "-q")
+        self.git("add", ".")
+        self.git("commit", "-qm", "test")
+        return self.git("rev-parse", "HEAD")
+
+    def clone(self, user: str, *options: str) -> "Workstation":
+        """Returns a colleague's checkout, which shares the store and the login."""
+        other = copy.copy(self)
+        other.flake = self._home / user
+        self.git("clone", "-q", "--config", f"user.name={user}", *options, self.flake.as_uri(), str(other.flake))
+        return other
 
     def run(self, app: str, *arguments: str, kill_after: str = "", count: int = 1,
             collects_garbage: bool = False) -> tuple[int, str]:

@@ -1,5 +1,6 @@
 # A flake with the interface of the template, which needs no nixpkgs. tests/evaluation/check_parts.py has the real one.
-# vms.json gives each VM an `edition`, which its runner prints, and optionally `fields` of its entry and a `summary`.
+# vms.json gives each VM an `edition`, which its runner prints, and optionally `fields` of its entry, a `summary`
+# and a data `directory`.
 {
   outputs =
     _:
@@ -26,18 +27,26 @@
           echo ExecStart=${build "server-1.${toString edition}" "" { }} > etc/systemd/system/server.service
           echo ExecStart=sshd > etc/systemd/system/sshd.service
         '' { };
+      listed = path: {
+        inherit path;
+        unit = "server";
+        persistent = true;
+      };
       runner =
-        name: edition:
+        name: edition: directory:
         build "microvm-qemu-${name}" ''
           mkdir -p bin share/microvm
           echo qemu > share/microvm/hypervisor
           ln -s ${guest name edition} share/microvm/system
           printf '#!/bin/sh\necho started ${name} ${toString edition}\nexec /usr/bin/tail -f /dev/null\n' > bin/microvm-run
+          echo '#: directory ${toJSON (listed directory)}' > bin/blixard-data-directories
           chmod +x bin/microvm-run
         '' { };
       partOf = name: vm: {
         entry = {
-          runners = [ "${runner name (builtins.trace "evaluating ${name}" vm.edition)}" ];
+          runners = [
+            "${runner name (builtins.trace "evaluating ${name}" vm.edition) vm.directory or "/data"}"
+          ];
           system = "x86_64-linux";
           hypervisor = "qemu";
           vcpus = 1;

@@ -1,0 +1,104 @@
+"""What the cluster records about its manifests and the VMs' releases, and the note from which it learns their author."""
+
+import json
+import re
+import shlex
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+
+from checkout import Checkout, person
+from declared import MANIFEST, declared_path, read_json
+from facts import Table
+from outcome import has_quorum, manifest_hash, query
+from remote import Failure, Host
+
+AUTHOR_NOTE = "/var/lib/blixard-deploy/author.json"
+SHORT_COMMIT = 10
+
+
+@dataclass(frozen=True)
+class Release:
+    """Where a declaration came from. Any of it may be unknown."""
+
+    revision: str | None = None
+    is_dirty: bool = False
+    person: str | None = None
+
+    @classmethod
+    def parse(cls, record: Table | None) -> "Release":
+        record = record or {}
+        return cls(record.get("revision"), bool(record.get("dirty")), record.get("person"))
+
+    @property
+    def short(self) -> str:
+        return (self.revision or "unknown")[:SHORT_COMMIT]
+
+    @property
+    def author(self) -> str:
+        return self.person or "an unknown person"
+
+
+class History:
+    """The output of `blixard manifest ls --json`."""
+
+    def __init__(self, listing: Table) -> None:
+        # Oldest first. The last is the current manifest.
+        self.heads: list[Table] = listing.get("heads", [])
+        records = listing.get("releases", [])
+        self.declared = {record["vm"]: Release.parse(record["declared"]) for record in records}
+        self._running = {each["instance"]: Release.parse(each["release"])
+                         for record in records for each in record["running"]}
+
+    def running(self, instance: Table) -> Release:
+        """Returns the release of an instance in the status, which differs from the declared one until its update."""
+        return self._running.get(instance["instance"]) or self.declared.get(instance["name"], Release())
+
+    def last_change(self, pattern: str) -> tuple[str, Release]:
+        """Returns the latest listed change that matches, and the release of its manifest."""
+        for head in reversed(self.heads):
+            for line in head["diff"]:
+                if re.fullmatch(pattern, line):
+                    return line, Release.parse(head.get("release"))
+        return "", Release()
+
+    def rolled_back_manifest(self) -> Table | None:
+        """Returns the record of the previous manifest, if the cluster has returned from it to an earlier one."""
+        hashes = [head["hash"] for head in self.heads]
+        return self.heads[-2] if hashes and hashes[-1] in hashes[:-2] else None
+
+
+def read_history(member: Host, status: Table) -> History:
+    """Without a quorum, it may be outdated or empty, because the deployment may be what restores the quorum."""
+    if not status.get("nodes"):
+        return History({})
+    listing = query(member, "manifest ls" if has_quorum(status) else "manifest ls --stale")
+    if "heads" not in listing:
+        cause = f"cannot read who has deployed the VMs: {listing.get('message', 'its agent does not respond')}"
+        if has_quorum(status):
+            raise Failure(f"{member.name}: {cause}; no host was changed", "deploy again")
+        member.say(f"warning: {cause}")
+    return History(listing)
+
+
+def read_current(hosts: list[Host], history: History) -> Table | None:
+    """Returns the cluster's current manifest if a host has it. After an interrupted deployment, only some do."""
+    if not history.heads:
+        return None
+    for host in hosts:
+        for path in dict.fromkeys([declared_path(host), MANIFEST]):
+            if manifest_hash(host, path) == history.heads[-1]["hash"]:
+                return read_json(host, path)
+    return None
+
+
+def record_author(manifests: dict[Host, str], checkout: Checkout, vms: list[str]) -> None:
+    """Tells each agent where the manifest comes from that its host is about to declare. No `vms` means all."""
+    for host, manifest in manifests.items():
+        digest = host.read("hash the manifest", f"sha256sum {shlex.quote(manifest)} || true").partition(" ")[0]
+        note = {"manifest": digest, "person": person(host.user), "revision": checkout.commit, "dirty": checkout.is_dirty,
+                "vms": vms}
+        # After --boot, the agent reads the note only at the next boot.
+        host.run("record the author", f"""
+            umask 022; mkdir -p {PurePosixPath(AUTHOR_NOTE).parent}
+            printf %s {shlex.quote(json.dumps(note))} > {AUTHOR_NOTE}.new; sync {AUTHOR_NOTE}.new
+            mv {AUTHOR_NOTE}.new {AUTHOR_NOTE}""")
