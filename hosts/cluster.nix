@@ -51,6 +51,8 @@ let
         {
           networking.hostName = name;
           services.blixard.manifestFile = manifest;
+          # The cluster records this for the VMs that a `nixos-rebuild switch` changes.
+          system.configurationRevision = lib.mkDefault (inputs.self.rev or inputs.self.dirtyRev or null);
         }
       ];
     };

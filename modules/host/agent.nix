@@ -20,6 +20,7 @@ let
     ;
   cfg = config.services.blixard;
   inherit (cfg) settings;
+  configurationRevision = config.system.configurationRevision or null;
 
   # The credential with which this host joins.
   credentials = lib.filter (file: file != null) [
@@ -253,7 +254,7 @@ in
         Disable services.watchdogd, or set settings.fence.watchdog to another device.
       '';
 
-    # Warns during activation if this host's manifest will not be applied, as after a rollback.
+    # Notes who has started a switch, and warns if this host's manifest will not be applied, as after a rollback.
     system.activationScripts.blixard = mkIf carriesManifest {
       deps = [ "etc" ];
       text = "${lib.getExe cfg.package} switching --config /etc/blixard/config.toml || true";
@@ -262,6 +263,11 @@ in
     environment.systemPackages = [ cfg.package ];
     environment.etc."blixard/manifest.json" = mkIf carriesManifest {
       source = cfg.rendered.manifestFile;
+    };
+    # The agent records this for the VMs that a switch changes. It is in neither the manifest nor config.toml, so that a new
+    # commit restarts nothing.
+    environment.etc."blixard/revision" = mkIf (carriesManifest && configurationRevision != null) {
+      text = configurationRevision;
     };
     services.blixard.settings.manifest = mkIf carriesManifest {
       path = lib.mkDefault "/etc/blixard/manifest.json";

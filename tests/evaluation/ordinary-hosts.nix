@@ -76,6 +76,11 @@ let
         && host.networking.dhcpcd.persistent
         && host.security.polkit.enable;
     };
+    WithRevision = {
+      module.system.configurationRevision = "3849b1c52e-dirty";
+      resolver = "resolved on port 53";
+      holds = host: host.environment.etc."blixard/revision".text == "3849b1c52e-dirty";
+    };
     Docker = {
       module.virtualisation.docker.enable = true;
       resolver = "resolved";
