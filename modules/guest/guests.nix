@@ -20,7 +20,7 @@ let
       k:
       let
         guest = vm.evaluated;
-        own = createVolumes (replica name vm k);
+        own = createVolumes vm (replica name vm k);
         addressed = lib.filter (interface: networkOf vm interface != null) own.interfaces;
       in
       (import (cfg.microvm + "/lib") { inherit lib; }).buildRunner {

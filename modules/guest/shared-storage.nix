@@ -4,6 +4,7 @@ let
   inherit (lib) filter optionalAttrs;
 
   # Each replica's images are in a directory of its own.
+  directoryOf = instance: vm: "${vm.sharedStorage.mountPoint}/blixard/${instance}";
   relocate =
     instance: vm: volume:
     volume
@@ -11,11 +12,11 @@ let
       optionalAttrs
         (vm.sharedStorage.mountPoint != null && lib.any (own: own.image == volume.image) vm.ownVolumes)
         {
-          image = "${vm.sharedStorage.mountPoint}/blixard/${instance}/${lib.removePrefix "./" volume.image}";
+          image = "${directoryOf instance vm}/${lib.removePrefix "./" volume.image}";
         };
 in
 {
-  inherit relocate;
+  inherit directoryOf relocate;
 
   # The launcher checks these paths, and the host syncs them after each run; see agent/host/src/shared_storage.rs.
   withSharedStorage =

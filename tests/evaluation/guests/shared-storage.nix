@@ -57,6 +57,23 @@ in
         && units."blixard-vm@web-1".serviceConfig.ReadWritePaths == [ "-/mnt/vms" ]
         && units ? blixard-mount-mnt-vms;
     };
+  "an image on shared storage gets its name only once it is formatted" = shared { } data // {
+    holds =
+      { host, replica, ... }:
+      let
+        createVolumes = import ../../../modules/guest/create-volumes.nix {
+          inherit lib;
+          microvmSource = host.services.blixard.microvm;
+        };
+        script = builtins.unsafeDiscardStringContext (createVolumes host.services.blixard.vms.web replica)
+          .preStart;
+        beforeFormatting = head (lib.splitString "mkfs." script);
+        directory = "/mnt/vms/blixard/web-0";
+      in
+      hasInfix "touch ${directory}/.blixard-root.img.unfinished" beforeFormatting
+      && hasInfix "mv ${directory}/.a.img.unfinished '${directory}/a.img'" script
+      && !hasInfix "touch '${directory}/a.img'" script;
+  };
   "a share on shared storage is served to every replica" =
     shared {
       replicas = 2;
