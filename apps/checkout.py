@@ -21,9 +21,11 @@ class Checkout:
 
     def __init__(self, metadata: Table) -> None:
         self.is_in_git = metadata.get("locked", {}).get("type") == "git"
-        revision = metadata.get("revision") or metadata.get("dirtyRevision") or ""
-        self.commit: str | None = revision.removesuffix("-dirty") or None
-        self.is_dirty = self.is_in_git and revision != self.commit
+        self.commit: str | None = metadata.get("revision")
+        self.is_dirty = self.is_in_git and self.commit is None
+        if self.is_dirty:
+            # Not every Nix names the commit of a dirty tree.
+            self.commit = try_git("rev-parse", "--quiet", "--verify", "HEAD") or None
 
     def lacks(self, revision: str | None) -> bool:
         """Returns whether a deployed revision is a commit that is neither an ancestor of HEAD nor in its reflog."""
@@ -36,10 +38,8 @@ class Checkout:
 
     @functools.cached_property
     def _history(self) -> list[str]:
-        if self.commit is None:
-            return []
         # HEAD may have moved since the evaluation.
-        ancestors = git("rev-list", self.commit, "--")
+        ancestors = git("rev-list", self.commit or "HEAD", "--")
         reflog = git("rev-list", "--walk-reflogs", "HEAD", "--")
         # That lists where each entry has moved HEAD. Once earlier entries have expired, it lacks where the oldest began.
         return ancestors + reflog + try_git("rev-parse", "--quiet", "--verify", f"HEAD@{{{len(reflog)}}}").split()

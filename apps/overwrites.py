@@ -44,7 +44,7 @@ def refuse_overwrites(replaced: list[tuple[str, Release]], checkout: Checkout, a
     """Fails if the checkout lacks the commit of a replaced release, unless that is among the `accepted` ones."""
     lacking = defaultdict(list)
     for change, release in replaced:
-        if checkout.lacks(release.revision) and not any(is_same_commit(release, commit) for commit in accepted):
+        if not any(is_same_commit(release, commit) for commit in accepted) and checkout.lacks(release.revision):
             lacking[release.short, release.author].append(change)
     if not lacking:
         return
