@@ -11,7 +11,7 @@ from signal import ITIMER_REAL, getitimer
 
 # Where guests answer HTTP; replica k of a VM is k further on. The guests of both stages are made so.
 ADDRESSES = {"web": 100, "db": 110, "huge": 120, "files": 130, "disks": 140, "ledger": 150, "vault": 160, "shop": 170,
-             "cache": 180, "assets": 190, "mail": 200, "archive": 220, "orders": 230}
+             "cache": 180, "assets": 190, "mail": 200, "archive": 220, "orders": 230, "wiki": 240}
 
 # A guest in a NixOS VM has an emulated processor in an emulated or nested one, and can take five minutes to boot. A wait may span
 # the shutdown of one guest and the boot of another. The rig sets a shorter limit.

@@ -78,6 +78,9 @@ pub enum Request {
     /// From a launcher that can start QEMU paused. [`Response::StartPaused`] promises that the relay resumes the guest,
     /// and [`Response::Done`] is as for `Diverge`. A relay of release 0.1.0 closes the connection.
     Start(InstanceId),
+    /// Responds once the note of the instance's volumes precedes all further writes on their way to the standby. A relay
+    /// of release 0.5.0 closes the connection.
+    SendNote(InstanceId),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -178,6 +181,17 @@ pub fn start(run_dir: &RunDir, instance: &InstanceId) -> Result<StartMode, Relay
         Err(RelayError::Unreachable(_)) => diverge(run_dir, instance).map(|()| StartMode::Running),
         result => result,
     }
+}
+
+/// Returns once no further write can reach an instance's standby before the current note of its volumes.
+///
+/// # Errors
+/// See [`RelayError`].
+pub fn send_note(run_dir: &RunDir, instance: &InstanceId) -> Result<(), RelayError> {
+    if !is_primary(run_dir, instance)? {
+        return Ok(());
+    }
+    call(run_dir, &Request::SendNote(instance.clone())).map(drop)
 }
 
 /// Returns whether the orders make this host the primary of `instance`.

@@ -11,7 +11,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use blixard_model::types::{Generation, InstanceId, TaskId};
+use blixard_model::runner_history::{DataPlace, RunnerChoice};
+use blixard_model::types::{BootTime, Generation, InstanceId, StorePath, TaskId};
 use blixard_model::unit::{TaskUnit, VmUnit};
 use blixard_sys::{if_exists, ignore_missing};
 pub(crate) use instance_files::Lifetime;
@@ -197,6 +198,19 @@ pub struct RunRecord {
     /// False if the launcher is of a release that did not confine its runner.
     #[serde(default)]
     pub is_confined: bool,
+}
+
+/// The runner that the agent has last chosen for an instance's data.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChosenRunner {
+    pub runner: StorePath,
+    pub choice: RunnerChoice,
+    pub place: DataPlace,
+    /// The id of the last restore of that data. A later restore has brought other data.
+    pub restore_id: u64,
+    /// Whether the agent has compared the runner with the data's last one. It may not have known the data's history.
+    pub is_compared: bool,
+    pub at: BootTime,
 }
 
 /// Parses the instance or task id from the name of its unit file or exit record.

@@ -16,10 +16,12 @@
 //! 5. A run writes to an image only while no other instance has a [claim](claims) on it. A claim lasts as
 //!    long as the record.
 //! 6. A VM starts only on the storage with the [`identity`] that the cluster has recorded for its mount point.
+//! 7. A runner starts only once the storage's [`runner_history`] has admitted it.
 
 pub(crate) mod claims;
 pub mod identity;
 pub mod monitor;
+pub(crate) mod runner_history;
 pub(crate) mod start;
 
 use std::os::unix::fs::MetadataExt as _;
@@ -92,6 +94,12 @@ pub enum StorageError {
         path = word(.0)
     )]
     Missing(PathBuf),
+    #[error(
+        "the runner history {path} is damaged\n\
+         hint: check that the declared release can use the VM's data, and then run `rm {path}` as the VM user",
+        path = word(.0)
+    )]
+    DamagedHistory(PathBuf),
     #[error(
         "the image {} is in use by {}\n\
          hint: wait until that instance has stopped; if its host was powered off or reset, run `rm {}` as the VM user",

@@ -16,6 +16,7 @@ mod pause;
 mod power_off;
 mod recent_exits;
 mod restarts;
+mod runner_histories;
 mod runners;
 mod services;
 pub(crate) mod switch;
@@ -29,6 +30,7 @@ use std::time::{Duration, SystemTime};
 
 use blixard_model::command::{SavedFiles, VolumeDirectory};
 use blixard_model::fence::{FenceRefusal, FenceReply, FenceRequest};
+use blixard_model::runner_history::{DataPlace, RunnerHistory};
 use blixard_model::types::{ExitCause, Failover, Hash, InstanceId, NodeEpoch, StorePath, TaskId, Timestamp};
 use blixard_model::unit::{ExitRecord, GuestAccess, Observed, TaskUnit, UnitChange, UnitPhase, Usage, VmUnit, Volumes};
 use blixard_sys::wall_clock;
@@ -39,6 +41,7 @@ pub use error::UnitsError;
 pub use interface::Units;
 use migration::MobilityCache;
 use recent_exits::RecentExits;
+use runner_histories::RunnerHistories;
 use runners::Runners;
 pub use runners::{AbsentRunners, ClusterRunners, GuestRunners};
 use services::{Services, wait_for_start};
@@ -103,6 +106,7 @@ pub struct Systemd<N> {
     runners: Runners<N>,
     services: Services,
     volumes: VolumeDir,
+    histories: RunnerHistories,
     stopped: RecentExits,
     pruner: Pruner,
     mobility: MobilityCache,
@@ -149,7 +153,9 @@ impl<N: NixStore> Systemd<N> {
         let pruner = Pruner::default();
         let mobility = MobilityCache::default();
         let clocks = ClockSyncs::default();
-        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped, pruner, mobility, clocks })
+        let histories = RunnerHistories::new(run_dir.clone(), volumes.clone());
+        let runners = Runners::new(nix);
+        Ok(Self { settings, run_dir, runners, services, volumes, histories, stopped, pruner, mobility, clocks })
     }
 
     async fn start_vm(&self, vm: &VmUnit, epoch: NodeEpoch, volumes: Option<Volumes>) -> Result<(), UnitsError> {
@@ -365,6 +371,10 @@ impl<N: NixStore> Units for Systemd<N> {
         Ok(Observed { stopped: self.stopped.recent(), mobility: self.mobility.of(&observed), ..observed })
     }
 
+    async fn runner_histories(&self, places: BTreeMap<InstanceId, DataPlace>) -> BTreeMap<InstanceId, RunnerHistory> {
+        self.histories.read_all(places).await
+    }
+
     fn is_prepared(&self, vm: &VmUnit) -> bool {
         runners::is_present(vm)
     }
@@ -381,6 +391,13 @@ impl<N: NixStore> Units for Systemd<N> {
                 let instance = instance.clone();
                 let since = *since;
                 self.with_volumes(move |volumes| volumes.set_aside(&instance, since)).await
+            }
+            UnitChange::RecordRunner(instance, runner, choice, place) => {
+                let instance = instance.clone();
+                let runner = runner.clone();
+                let choice = *choice;
+                let place = *place;
+                self.histories.in_background(move |histories| histories.record(&instance, place, &runner, choice)).await
             }
             UnitChange::UpdateVm(vm, epoch) => self.update_vm(vm, *epoch).await,
             UnitChange::ReceiveVm(vm, epoch, incoming) => {

@@ -41,6 +41,8 @@ pub struct Inbox {
     pub sealing: Option<(Attempt, mpsc::SyncSender<Result<(), CopyError>>)>,
     /// A live migration's request to send the note to the standby without waiting for the next ping.
     pub sends_note: bool,
+    /// The clients that wait for the note to be sent.
+    pub awaiting_note: Vec<UnixStream>,
     /// Whether a live migration may have deactivated the disks, so that their jobs must not be changed.
     pub is_migrating: bool,
     /// Whether the relay is exiting.

@@ -349,7 +349,11 @@ impl Shared {
         self.load_orders();
         self.mailbox.deliver(|_| {});
 
-        let (Request::Diverge(instance) | Request::Start(instance) | Request::Verify(instance)) = &request else {
+        let (Request::Diverge(instance)
+        | Request::Start(instance)
+        | Request::Verify(instance)
+        | Request::SendNote(instance)) = &request
+        else {
             self.watch(&Arc::new(client));
             return Ok(());
         };
@@ -361,6 +365,7 @@ impl Shared {
         match (mailbox, &request) {
             (Some(mailbox), Request::Diverge(_)) => mailbox.deliver(|inbox| inbox.diverging.push(client)),
             (Some(mailbox), Request::Start(_)) => mailbox.deliver(|inbox| inbox.starting.push(client)),
+            (Some(mailbox), Request::SendNote(_)) => mailbox.deliver(|inbox| inbox.awaiting_note.push(client)),
             (Some(mailbox), _) => mailbox.deliver(|inbox| inbox.verifying = Some(client)),
             // The orders may make this host the primary although no thread has them yet.
             (None, Request::Diverge(_) | Request::Start(_))

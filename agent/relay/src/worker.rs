@@ -12,7 +12,7 @@ use blixard_sys::error_chain;
 use crate::Settings;
 use crate::handoff::Handoff;
 use crate::mailbox::Mailbox;
-use crate::primary::{Primary, arrival};
+use crate::primary::{Primary, arrival, watermark};
 use crate::qemu::Activity;
 use crate::service::{Shared, lock};
 use crate::standby::{self, Copy, CopyError};
@@ -61,6 +61,9 @@ impl Worker {
             let order = self.mailbox.lock().order.clone();
             // The mirrors of an earlier order may still be attached.
             let was_primary = self.settings().run_dir.relay_primary(&self.instance).exists();
+            if !matches!(order, Some(Order::Primary(_))) && !was_primary {
+                watermark::remove(&self);
+            }
             let result = match &order {
                 Some(Order::Primary(_)) => self.run_primary(),
                 Some(Order::Install { attempt, since }) => {
@@ -131,10 +134,12 @@ impl Worker {
             let response = Response::Failed(format!("the standby of {} has changed", self.instance));
             let verifying = inbox.verifying.take();
             let starting = std::mem::take(&mut inbox.starting);
+            let awaiting_note = std::mem::take(&mut inbox.awaiting_note);
             inbox
                 .diverging
                 .drain(..)
                 .chain(starting)
+                .chain(awaiting_note)
                 .chain(verifying)
                 .for_each(|client| drop(write_line(&client, &response)));
         }

@@ -40,6 +40,8 @@ pub enum RefusedStart {
     CopyInSync { name: String, source: RelayError },
     #[error("cannot start {name}: the file system of its volumes has failed: {cause}\nhint: see `blixard status`")]
     DiskFailed { name: String, cause: String },
+    #[error("cannot start {name}: another release has used its data on the shared storage\nhint: see `blixard status`")]
+    EarlierRunner { name: String },
     #[error("cannot start {name}: its live migration is not decided yet")]
     Migrating { name: String },
     #[error("not restarting {name}: its last run ended with {}, and its restart policy is {policy:?}", last.exit)]

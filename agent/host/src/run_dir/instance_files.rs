@@ -7,10 +7,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use blixard_model::command::InstancePhase;
+use blixard_model::runner_history::RunnerHistory;
 use blixard_model::types::{Generation, InstanceId, StorePath};
 use blixard_model::unit::ExitRecord;
 
-use super::{FileError, InstalledVm, Raw, RunDir, RunFile, remove};
+use super::{ChosenRunner, FileError, InstalledVm, Raw, RunDir, RunFile, remove};
 use crate::confinement::Gap;
 use crate::guest_monitor::guest_io::IoRecord;
 use crate::guest_monitor::image::ImageFault;
@@ -122,11 +123,15 @@ instance_files! {
     vm_readiness: InstancePhase = "readiness", Placement, migrates as 6;
     /// Exists while the guest may be running on the other host of a live migration.
     vm_hold: MigrationHold = "hold", Placement;
+    /// A copy of the history on the shared storage, as the launcher or the mount's monitor has last found it.
+    vm_shared_history: RunnerHistory = "shared-history", Placement;
 
     /// A disk image of the guest's saved files.
     vm_files: Raw = "files", Host;
     /// The last generation that has taken over from a guest that was running on this host.
     vm_successor: Generation = "successor", Host;
+    /// It is written before the stop that precedes an update, and read at the start that follows.
+    vm_chosen_runner: ChosenRunner = "chosen-runner", Host;
 }
 
 impl RunDir {
@@ -201,7 +206,8 @@ mod tests {
         assert_eq!(
             removed_by(RunDir::end_placement),
             "addresses alive awaits-mirror backup-hold booted cleaned clock-behind control-lock disk-error disk-full \
-             disk-io ends failing gaps hold image-faults login opened paused powered-off readiness switch thaw"
+             disk-io ends failing gaps hold image-faults login opened paused powered-off readiness \
+             shared-history switch thaw"
         );
     }
 }

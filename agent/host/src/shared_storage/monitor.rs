@@ -1,5 +1,5 @@
-//! The monitor of one shared mount (`gate mount`). It reports that the mount is usable, and syncs the writes of runs
-//! that have ended.
+//! The monitor of one shared mount (`gate mount`). It reports that the mount is usable, syncs the writes of runs
+//! that have ended, and records the runners that are chosen for running guests.
 //!
 //! It has one thread and no timeouts. If the storage hangs, so does the monitor: its heartbeat grows stale and the
 //! records stay, which is the right answer to both questions.
@@ -14,7 +14,7 @@ use blixard_model::types::{BootTime, Hash};
 use blixard_sys::boot_time::now;
 use rustix::fs::{Mode, OFlags};
 
-use super::{SharedStorage, StorageError, check_mount, claims, identity};
+use super::{SharedStorage, StorageError, check_mount, claims, identity, runner_history};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::{cgroup_root, is_empty, unit_groups, unsynced, vms_slice};
 use crate::files::space::Space;
@@ -82,6 +82,7 @@ pub fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) 
     let mut next_probe = now();
     let mut probe_log = FailureLog::default();
     let mut sync_log = FailureLog::default();
+    let mut history_log = FailureLog::default();
     loop {
         sync_log.note("sync writes to", mount_point, sync_ended(run_dir, mount_point, &ids).map(drop));
 
@@ -95,12 +96,33 @@ pub fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) 
             } else {
                 run_dir::remove(&heartbeat(run_dir, mount_point))
             };
+            if probed.is_ok() {
+                history_log.note("record runners on", mount_point, record_runners(run_dir, mount_point, &ids));
+            }
             probe_log.note("use", mount_point, probed.and(written.map_err(io::Error::other)));
             next_probe = now().after(PROBE_INTERVAL);
         }
 
         std::thread::sleep(RECORD_INTERVAL);
     }
+}
+
+/// Records the runners that the agent has chosen for the runs on this mount, and publishes their histories.
+fn record_runners(run_dir: &RunDir, mount_point: &Path, ids: &AccountIds) -> io::Result<()> {
+    // One failure must not hold back the other runs.
+    let results: Vec<_> =
+        unsynced::all(run_dir)?.iter().map(|run| record_runner(run_dir, mount_point, ids, run)).collect();
+    results.into_iter().collect()
+}
+
+fn record_runner(run_dir: &RunDir, mount_point: &Path, ids: &AccountIds, run: &unsynced::Record) -> io::Result<()> {
+    let Some(chosen) = runner_history::pending(run_dir, &run.instance) else { return Ok(()) };
+    let storage = run_dir::read::<SharedStorage>(&run.path).map_err(io::Error::other)?;
+    if storage.is_none_or(|storage| storage.mount_point != mount_point) {
+        return Ok(());
+    }
+    let history = as_user(ids, || runner_history::record(mount_point, &run.instance, &chosen.runner, Some(&chosen)))?;
+    run_dir.vm_shared_history(&run.instance).set(history.as_ref()).map_err(io::Error::other)
 }
 
 /// Syncs the writes of the runs on this mount that have ended, and releases their claims and records.
@@ -115,7 +137,7 @@ fn sync_ended(run_dir: &RunDir, mount_point: &Path, ids: &AccountIds) -> io::Res
 }
 
 /// Runs `action` as the VM user, because the storage may map root to an unprivileged user.
-fn as_user(ids: &AccountIds, action: impl FnOnce() -> Result<(), StorageError>) -> io::Result<()> {
+fn as_user<T>(ids: &AccountIds, action: impl FnOnce() -> Result<T, StorageError>) -> io::Result<T> {
     ids.with_user(action).map_err(io::Error::other)?.map_err(io::Error::other)
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use blixard_model::command::{SavedFiles, VolumeDirectory};
+use blixard_model::runner_history::{DataPlace, RunnerHistory};
 use blixard_model::types::{ExitCause, Hash, InstanceId, StorePath};
 use blixard_model::unit::{GuestAccess, Observed, UnitChange, Usage, VmUnit};
 use tokio::net::UnixStream;
@@ -29,6 +30,16 @@ pub trait Units: Send + Sync + 'static {
     /// # Errors
     /// Fails if systemd or a directory cannot be read. An unparsable file is logged and treated as missing.
     fn observe(&self) -> impl Future<Output = Result<Observed, UnitsError>> + Send;
+
+    /// Returns the history of each instance's data, if it has one. While the disk hangs, returns the previous result.
+    ///
+    /// This host knows the history on shared storage only once it has tried to start the instance.
+    fn runner_histories(
+        &self,
+        _: BTreeMap<InstanceId, DataPlace>,
+    ) -> impl Future<Output = BTreeMap<InstanceId, RunnerHistory>> + Send {
+        async { BTreeMap::new() }
+    }
 
     /// Returns whether a VM's runner appears to be in the store, without querying Nix.
     fn is_prepared(&self, unit: &VmUnit) -> bool;

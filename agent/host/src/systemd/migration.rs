@@ -11,7 +11,7 @@ use blixard_model::unit::{Incoming, Observed, VmUnit};
 use super::{Systemd, UnitsError, file_error, runners, vm_unit};
 use crate::migration::{MigrationHold, held_for};
 use crate::nix::NixStore;
-use crate::run_dir::InstalledVm;
+use crate::run_dir::{self, InstalledVm};
 use crate::runner::Runner;
 
 /// How long a paused hypervisor may take to exit by itself.
@@ -51,6 +51,8 @@ impl<N: NixStore> Systemd<N> {
             }
             self.runners.add_booted_root(&instance, &booted.runner).await?;
         }
+        // A choice from an earlier stay on this host does not apply to the guest that arrives.
+        run_dir::remove(&self.run_dir.vm_chosen_runner(&instance)).map_err(file_error(&instance.to_string()))?;
         let written = self.run_dir.vm_hold(&instance).write(&MigrationHold::Incoming(incoming.clone()));
         written.map_err(file_error(&instance.to_string()))?;
         if incoming.has_copy {

@@ -36,6 +36,10 @@ pub enum LiveSwitchError {
     Impossible(#[from] NeedsRestart),
     #[error("the live switch did not complete: {0}")]
     Incomplete(#[source] ExecError),
+    #[error("the monitor of the shared storage has not recorded the new runner")]
+    NotOnStorage,
+    #[error("the relay has not passed the new runner on to the standby")]
+    NotOnStandby,
 }
 
 /// The last switch that has run in a guest since it booted.
@@ -74,6 +78,7 @@ impl<N: NixStore> Systemd<N> {
                 return Err(UnitsError::LiveSwitch { instance: vm.instance.clone(), source });
             }
             self.record_unknown_runner(before).await;
+            self.histories.confirm_switch(vm).await?;
             self.snapshot_before_update(vm).await?;
             self.switch_system(vm, before).await?;
             // Earlier exits do not count against the new system.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_model::runner_history::DataPlace;
 use blixard_model::types::{InstanceId, StorePath};
 use blixard_model::unit::{VmUnit, Volumes};
 
@@ -24,11 +25,13 @@ impl<N> Systemd<N> {
         self.run_volume_unit(format!("blixard-volume-job{suffix}@{id}.service")).await
     }
 
-    /// Gets an instance's volumes ready for its start: completes a restore, checks them, and takes a snapshot.
+    /// Gets an instance's volumes ready for its start: completes a restore, checks them, records the runner, and takes a
+    /// snapshot.
     pub(super) async fn prepare_volumes(&self, vm: &VmUnit, volumes: Option<Volumes>) -> Result<(), UnitsError> {
         let Some(volumes) = volumes else { return self.create_volume_root().await };
         let unit = vm.clone();
         let marker = self.run_dir.volume_replacement(&vm.instance);
+        let histories = self.histories.clone();
         let asks_relay = matches!(crate::relay::is_primary(&self.run_dir, &vm.instance), Ok(true));
         self.with_volumes(move |directory| {
             // A restore of a running instance waits for this moment. One that undoes an update also waits for its runner.
@@ -43,7 +46,8 @@ impl<N> Systemd<N> {
             if !asks_relay {
                 directory.withdraw_orderly_stop(&unit.instance, volumes.since)?;
             }
-            directory.prepare(&unit.instance, volumes.since, volumes.exist, &Runner::of(&unit.runner))
+            directory.prepare(&unit.instance, volumes.since, volumes.exist, &Runner::of(&unit.runner))?;
+            histories.confirm(&unit, DataPlace::Volumes(volumes.since))
         })
         .await?;
         self.snapshot_before_update(vm).await

@@ -62,8 +62,10 @@ impl VolumeDir {
             }
             // Fails if volumes remain, or if the directory is a mount point or a symlink.
             let is_gone = fs::remove_dir(self.path(&name)).is_ok();
-            // A note that lists images keeps the VM from starting with empty volumes.
-            if is_gone && self.read_note(&name).is_some_and(|note| note.images.is_empty()) {
+            // A note that lists images keeps the VM from starting with empty volumes. One with a history may
+            // be that of data in the host's directories.
+            let is_needless = |note: Note| note.images.is_empty() && note.runner_history.is_none();
+            if is_gone && self.read_note(&name).is_some_and(is_needless) {
                 fs::remove_file(self.note_path(&name))?;
             }
         }

@@ -115,6 +115,7 @@ impl Staged {
             Note { images: BTreeSet::new(), carried_over: BTreeSet::new(), watch: Watch::default(), ..current.clone() };
         describe(&mut note);
         note.restore_id = self.id;
+        note.rewind_history();
         if let Some(reason) = self.fork_reason(&current, &note) {
             note.fork = Some(Fork::new(reason));
         }
@@ -239,6 +240,11 @@ impl VolumeDir {
     pub fn has_sealed(&self, instance: &InstanceId) -> bool {
         let staged = staged_name(instance);
         self.note_path(&staged).exists() && self.path(&staged).exists()
+    }
+
+    /// Returns the note that an instance's staged volumes have once they are sealed.
+    pub fn sealed_note(&self, instance: &InstanceId) -> Option<Note> {
+        self.read_note(&staged_name(instance))
     }
 
     /// Returns whether the staged volumes with this [`Staged::id`] have become the instance's.

@@ -8,7 +8,8 @@ use blixard_host::backup::guest::RunState;
 use blixard_host::backup::restore::Role;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::run_dir::{self, RunDir};
-use blixard_model::types::Generation;
+use blixard_model::runner_history::{ChoiceNumber, DataPlace, RunnerChoice};
+use blixard_model::types::{Generation, StorePath};
 
 use crate::host::{Host, new_host, text_of, volumes};
 
@@ -151,6 +152,31 @@ fn a_set_aside_copy_is_restored_under_the_current_names_and_then_released() {
     assert_eq!(host.contents_of("db-0.given-up-2"), volumes(&[("postgres.img", "older")]));
     assert!(!host.volumes.path(ASIDE).exists());
     assert_eq!(host.volumes.update_note("db-0", |_| {}).unwrap().ids(), ids);
+}
+
+#[test]
+fn the_runner_history_leaves_and_returns_with_a_set_aside_copy() {
+    let (_dir, host) = new_host();
+    let place = DataPlace::Volumes(Generation(0));
+    let release = |number: u64| format!("/nix/store/{}-db-{number}", "a".repeat(32)).parse::<StorePath>().unwrap();
+    let start = |number| {
+        let choice = RunnerChoice { number: ChoiceNumber(number), ..RunnerChoice::default() };
+        host.volumes.record_runner(&host.instance, place, &release(number), choice)?;
+        host.volumes.update_note("db-0", |note| note.runner = Some(release(number)))
+    };
+    host.write("data.img", "empty");
+    start(1).unwrap();
+    host.back_up("of release 1", 0);
+    start(2).unwrap();
+    start(3).unwrap();
+
+    host.restore(None).unwrap();
+    assert_eq!(start(1).unwrap().history().unwrap().earlier, []);
+
+    let _staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Own, &Host::owner()).unwrap();
+    host.volumes.replace_with_staged(&host.instance).unwrap();
+    assert_eq!(start(3).unwrap().history().unwrap().earlier, [release(1), release(2)]);
+    start(1).unwrap_err();
 }
 
 fn reseed(host: &Host) {
