@@ -14,6 +14,7 @@
 //! resync in one order without a lock, and a slow disk or peer delays no other instance.
 
 mod channel;
+mod checksummed;
 mod chunks;
 mod handoff;
 mod image;

@@ -16,7 +16,7 @@ use blixard_model::types::{Attempt, Generation, NodeId, Timestamp};
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Lineage, Position};
+use crate::wire::{Lineage, Position, Watermark};
 use crate::worker::Worker;
 
 pub mod arrival;
@@ -33,6 +33,7 @@ mod start;
 mod transfer;
 mod unsynced;
 mod verify;
+pub mod watermark;
 mod write_behind;
 
 use guest::{MirroredGuest, Mirrors};
@@ -70,6 +71,9 @@ struct Stored {
     /// See [`Replica::closed_lineage`], likewise.
     #[serde(default)]
     connections: Vec<(NodeId, Lineage)>,
+    /// The last watermark that is known to be on disk.
+    #[serde(default)]
+    watermark: Option<Watermark>,
 }
 
 impl Stored {
@@ -83,6 +87,7 @@ impl Stored {
             differs: false,
             positions: Vec::new(),
             connections: Vec::new(),
+            watermark: None,
         }
     }
 
@@ -116,6 +121,7 @@ pub struct Primary<'a> {
     surveyor: source::Surveyor,
     guest: MirroredGuest,
     checkpoints: checkpoint::Checkpoints,
+    watermarks: watermark::Watermarks,
     /// When a scheduled comparison last ended, in case the note cannot record that.
     compared_at: Timestamp,
     /// The error of an image that a comparison could not read.
@@ -150,6 +156,7 @@ impl<'a> Primary<'a> {
             surveyor: source::Surveyor::default(),
             guest: MirroredGuest::default(),
             checkpoints: checkpoint::Checkpoints::default(),
+            watermarks: watermark::Watermarks::new(),
             compared_at: Timestamp(0),
             unreadable: None,
             damage: None,
@@ -213,6 +220,7 @@ impl<'a> Primary<'a> {
     /// Does everything except moving data.
     fn tick(&mut self) {
         self.follow_order();
+        self.watch_watermark();
 
         let mailbox = Arc::clone(&self.worker.mailbox);
         // Requests are taken first, so that they are judged by a state of the hypervisor that is no older than they are.
@@ -234,9 +242,7 @@ impl<'a> Primary<'a> {
         for index in 0..self.replicas.len() {
             self.watch_connection(index);
         }
-        if std::mem::take(&mut mailbox.lock().sends_note) {
-            self.ping_all();
-        }
+        self.send_requested_note();
         self.watch_checkpoint();
         self.watch_verification(verifying);
 

@@ -5,6 +5,7 @@
 //!
 //! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
 
+use blixard_host::volumes::note::Note;
 use blixard_model::replication::Denial;
 use blixard_model::types::{Attempt, InstanceId};
 use serde::{Deserialize, Serialize};
@@ -38,7 +39,7 @@ pub struct ImageSpec {
     pub bytes: u64,
 }
 
-/// The first message of a connection. Its payload is the volumes' note.
+/// The first message of a connection. Its payload is a [`HelloPayload`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
     pub instance: InstanceId,
@@ -51,6 +52,39 @@ pub struct Hello {
     /// The lineage that the primary knows, and the one for a copy of any other lineage. The primary adopts the second
     /// only with the response, so a copy never counts as known before it has been compared.
     pub lineages: [Lineage; 2],
+}
+
+/// The volumes' note as JSON, with one more field. A relay of release 0.5.0 does not send that, and ignores it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HelloPayload {
+    #[serde(flatten)]
+    pub note: Note,
+    /// What the primary's file system has now.
+    #[serde(default)]
+    pub watermark: Option<Watermark>,
+}
+
+/// How far a primary's file system has come. It grows while its copy changes, and goes back only with that file system.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Watermark {
+    /// A random number. Watermarks of different series, such as those of two hosts, have no order.
+    pub series: u64,
+    pub count: u64,
+}
+
+impl Watermark {
+    pub const fn is_behind(self, other: Self) -> bool {
+        self.series == other.series && self.count < other.count
+    }
+
+    /// Returns the payload of a [`Request::Ping`].
+    pub fn encode(self) -> Vec<u8> {
+        postcard::to_vec(&self).expect("it is serialisable")
+    }
+
+    pub fn decode(payload: &[u8]) -> Option<Self> {
+        postcard::from_bytes(payload).ok()
+    }
 }
 
 /// A byte range of one of the images in [`Hello`].
@@ -74,6 +108,7 @@ pub enum Request {
     Finish,
     /// The payload is the volumes' current note.
     Note,
+    /// The payload is empty, or a [`Watermark`] that is on the primary's disk. A relay of release 0.5.0 ignores it.
     Ping,
 }
 

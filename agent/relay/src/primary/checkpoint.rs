@@ -1,6 +1,8 @@
 //! Counts the periods in which the guest has written, in the notes of both hosts.
 //!
 //! A rollback of the primary's file system leaves no trace on that host. Its standby then has the higher count.
+//! The [`watermark`](super::watermark) shows that within seconds, but only the note stays with a copy that is set aside, and
+//! is understood by a relay of release 0.5.0.
 
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -9,7 +11,7 @@ use blixard_model::replication::Guard;
 
 use super::Primary;
 
-/// A rollback of a running guest by less than this may go unnoticed. Each checkpoint syncs a file on both hosts.
+/// Each checkpoint replaces a file on both hosts. A standby that has crashed is compared in full if it has missed two.
 const INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]

@@ -6,9 +6,11 @@ use std::ops::Range;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
+use blixard_host::relay::{Response, write_line};
 use blixard_host::volumes::note::Note;
 use blixard_model::replication::{CopyState, Guard};
 use blixard_sys::error_chain;
+use serde::Serialize;
 
 use super::Primary;
 use super::guest::Tracking;
@@ -18,7 +20,9 @@ use super::verify::Verification;
 use crate::channel::Channel;
 use crate::chunks::Chunks;
 use crate::service::lock;
-use crate::wire::{Content, Durability, Hello, Lineage, PROTOCOL, Receipt, Request, closed_lineage};
+use crate::wire::{
+    Content, Durability, Hello, HelloPayload, Lineage, PROTOCOL, Receipt, Request, Watermark, closed_lineage,
+};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a response that no guest is waiting for.
@@ -73,15 +77,15 @@ impl Link {
         self.sent += 1;
     }
 
-    /// Checks that the standby responds, and passes on changes of the `note`, such as a backup.
-    pub fn ping(&mut self, note: Option<Note>) {
+    /// Checks that the standby responds, and passes on the `watermark` and changes of the `note`, such as a backup.
+    pub fn ping(&mut self, note: Option<Note>, watermark: Option<Watermark>) {
         self.pinged_at = Instant::now();
-        match note.filter(|note| *note != self.note) {
-            None => self.send(Request::Ping, &[], Purpose::Other),
-            Some(note) => {
-                self.send(Request::Note, &encode(&note), Purpose::Other);
-                self.note = note;
-            }
+        self.send(Request::Ping, &watermark.map_or_default(Watermark::encode), Purpose::Other);
+        if let Some(note) = note
+            && note != self.note
+        {
+            self.send(Request::Note, &encode(&note), Purpose::Other);
+            self.note = note;
         }
     }
 }
@@ -155,7 +159,7 @@ impl Backoff {
     }
 }
 
-fn encode(note: &Note) -> Vec<u8> {
+fn encode(note: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(note).expect("a note is serialisable")
 }
 
@@ -244,6 +248,28 @@ impl Primary<'_> {
         self.worker.settings().volumes.read_note(&self.worker.instance.to_string())
     }
 
+    /// Sends the note without waiting for the next ping, if a live migration or a live update has asked for that.
+    pub(super) fn send_requested_note(&mut self) {
+        let clients = std::mem::take(&mut self.worker.mailbox.lock().awaiting_note);
+        if std::mem::take(&mut self.worker.mailbox.lock().sends_note) || !clients.is_empty() {
+            self.ping_all();
+        }
+        for client in clients {
+            _ = write_line(&client, &Response::Done);
+        }
+    }
+
+    /// Sends the note ahead of the first write, if its runner history has changed since the greeting.
+    pub(super) fn send_changed_history(&mut self, index: usize) {
+        let Some(note) = self.read_note() else { return };
+        if let Some(link) = self.replicas[index].connection.link_mut()
+            && link.is_open
+            && link.note.runner_history != note.runner_history
+        {
+            link.ping(Some(note), self.state.watermark);
+        }
+    }
+
     /// Pings each standby at once, which passes on any change of the note.
     pub(super) fn ping_all(&mut self) {
         for index in 0..self.replicas.len() {
@@ -255,7 +281,7 @@ impl Primary<'_> {
     pub(super) fn ping(&mut self, index: usize) {
         let note = self.read_note();
         if let Some(link) = self.replicas[index].connection.link_mut().filter(|link| link.is_open) {
-            link.ping(note);
+            link.ping(note, self.state.watermark);
         }
     }
 
@@ -277,7 +303,8 @@ impl Primary<'_> {
         }
 
         if !self.replicas[index].guard.may_diverge() {
-            // A standby uses this note only for a resync, so a guarantee survives a disk from which it cannot be read.
+            // A standby takes only a runner history from this note, so a guarantee survives a disk from which it cannot
+            // be read.
             return Ok(self.read_note().unwrap_or_default());
         }
         self.prepare_resync(tracking).map_err(|error| error_chain(&error))?;
@@ -290,6 +317,7 @@ impl Primary<'_> {
             Ok(note) => note,
             Err(error) => return self.replicas[index].fail(error),
         };
+        let payload = HelloPayload { note, watermark: self.read_watermark() };
         let Some(source) = &self.source else { return };
         let replica = &mut self.replicas[index];
         let lineage = blixard_cluster::pki::random();
@@ -301,7 +329,7 @@ impl Primary<'_> {
             allocated_bytes: source.allocated_bytes(),
             lineages: [replica.lineage, lineage],
         };
-        channel.send(&hello, &encode(&note));
+        channel.send(&hello, &encode(&payload));
         let now = Instant::now();
         replica.connection = Connection::Up(Box::new(Link {
             channel,
@@ -312,7 +340,7 @@ impl Primary<'_> {
             tracking,
             resync: None,
             verification: None,
-            note,
+            note: payload.note,
             pinged_at: now,
             opened_at: now,
         }));
@@ -376,6 +404,14 @@ impl Primary<'_> {
         if let Some(link) = replica.connection.link_mut() {
             link.is_open = true;
             link.resync = Some(Resync::new(content == Content::Blank, limit, may_wait));
+        }
+
+        // The copy is about to receive writes that the standby has missed, and that no watermark may have followed yet.
+        if replica.dirty.count() > 0 {
+            self.watermarks.is_due = true;
+            if !is_running {
+                self.advance_watermark_now();
+            }
         }
     }
 

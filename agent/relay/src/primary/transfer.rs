@@ -145,7 +145,9 @@ impl Primary<'_> {
         server.receive(|ticket, write, data| {
             let pending = PendingWrite::new(ticket, write);
             for replica in &mut self.replicas {
-                self.checkpoints.is_due |= replica.pass_on(&pending, data, self.source.as_mut());
+                let is_sent = replica.pass_on(&pending, data, self.source.as_mut());
+                self.checkpoints.is_due |= is_sent;
+                self.watermarks.is_due |= is_sent;
             }
             received.push(pending);
         });
@@ -204,6 +206,7 @@ impl Primary<'_> {
         match (purpose, response) {
             (Purpose::Hello(lineage), Response::Welcome(content)) => {
                 self.open_link(index, lineage, *content, receipt);
+                self.send_changed_history(index);
             }
             (Purpose::Guest(pending), _) => {
                 if pending.write.kind == Kind::Data {

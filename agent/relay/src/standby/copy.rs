@@ -3,7 +3,7 @@
 //! ```text
 //!   vms/.standby/db-0/copy.json   the record
 //!                     images/     the images, which become vms/db-0 at a promotion
-//!                     position    how far the images have come
+//!                     position    how far the images and the primary's disk have come
 //!                     undo/       the last complete copy's version of the blocks that a resync has overwritten
 //! ```
 
@@ -33,10 +33,11 @@ use super::position::PositionFile;
 use super::undo;
 use crate::handoff::Handoff;
 use crate::qemu::Activity;
-use crate::wire::{ImageSpec, Lineage};
+use crate::wire::{ImageSpec, Lineage, Watermark};
 use crate::worker::Worker;
 
 const RECORD: &str = "copy.json";
+const POSITION: &str = "position";
 
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
@@ -265,7 +266,13 @@ impl Copy {
     }
 
     pub fn open_position(&self) -> io::Result<PositionFile> {
-        PositionFile::open(&self.directory.join("position"), self.record().attempt)
+        PositionFile::open(&self.directory.join(POSITION), self.record().attempt)
+    }
+
+    /// Returns the last watermark that a primary has sent.
+    pub fn watermark(&self) -> Result<Option<Watermark>, CopyError> {
+        let path = self.directory.join(POSITION);
+        PositionFile::read_watermark(&path).map_err(|source| CopyError::Read { path, source })
     }
 
     pub fn error(&self) -> impl Fn(io::Error) -> CopyError + use<> {
@@ -293,6 +300,10 @@ impl Copy {
 
     /// Changes the note in the background, so that no write of the guest waits for it. [`Self::update`] does wait.
     pub fn store_note(&mut self, note: Note) -> Result<(), CopyError> {
+        // A new runner must be on disk before any of its writes.
+        if note.runner_history != self.stored.note.runner_history {
+            return self.update(|stored| stored.note = note);
+        }
         self.update(|_| {})?;
         let directory = self.directory.clone();
         let stored = Stored { note: note.clone(), ..self.stored.clone() };

@@ -13,7 +13,7 @@ use blixard_model::types::Attempt;
 
 use super::position::PositionFile;
 use crate::service::lock;
-use crate::wire::Position;
+use crate::wire::{Position, Watermark};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,6 +28,8 @@ struct Progress {
     /// The number of the last request that needs a sync.
     written: AtomicU64,
     synced: Mutex<Synced>,
+    /// The primary's last watermark, which is stored with the position to save a sync.
+    watermark: Mutex<Option<Watermark>>,
 }
 
 /// How many of the connection's requests are on disk, and the position that proves it.
@@ -43,7 +45,8 @@ impl Flusher {
         let (failed, errors) = mpsc::sync_channel(1);
         let (running, stopped) = mpsc::sync_channel(0);
         let synced = Mutex::new(Synced { requests: 0, position: position.position() });
-        let progress = Arc::new(Progress { written: AtomicU64::new(0), synced });
+        let watermark = Mutex::new(position.watermark());
+        let progress = Arc::new(Progress { written: AtomicU64::new(0), synced, watermark });
 
         let shared = Arc::clone(&progress);
         let thread = thread::Builder::new().name("flusher".to_owned()).spawn(move || {
@@ -53,6 +56,8 @@ impl Flusher {
                     return;
                 }
             }
+            // After an error the earlier watermark stays, which only hides a rollback of the primary's last second.
+            _ = position.store_watermark(shared.watermark());
         })?;
         Ok(Self { errors, progress, thread: Some((running, thread)) })
     }
@@ -72,6 +77,10 @@ impl Flusher {
         self.progress.written.store(request, Ordering::SeqCst);
     }
 
+    pub fn record_watermark(&self, watermark: Watermark) {
+        *lock(&self.progress.watermark) = Some(watermark);
+    }
+
     /// Returns the error of a sync, if one has failed.
     pub fn check(&self) -> io::Result<()> {
         self.errors.try_recv().map_or(Ok(()), Err)
@@ -89,14 +98,19 @@ impl Drop for Flusher {
 }
 
 impl Progress {
+    fn watermark(&self) -> Option<Watermark> {
+        *lock(&self.watermark)
+    }
+
     fn flush(&self, files: &[File], position: &mut PositionFile, attempt: Attempt) -> io::Result<()> {
         let requests = self.written.load(Ordering::SeqCst);
         if requests == lock(&self.synced).requests {
-            return position.check();
+            position.check()?;
+            return position.store_watermark(self.watermark());
         }
 
         files.iter().try_for_each(File::sync_data)?;
-        position.advance(attempt)?;
+        position.advance(attempt, self.watermark())?;
         *lock(&self.synced) = Synced { requests, position: position.position() };
         Ok(())
     }

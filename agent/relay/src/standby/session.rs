@@ -25,8 +25,8 @@ use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{self, ChunkBuffer, next_data, open_direct};
 use crate::mailbox::{Incoming, wait};
 use crate::wire::{
-    self, Digest, Durability, Extent, Hello, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, Proof, Receipt, Request,
-    Response,
+    self, Digest, Durability, Extent, Hello, HelloPayload, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, Proof,
+    Receipt, Request, Response, Watermark,
 };
 use crate::worker::Worker;
 
@@ -247,18 +247,19 @@ impl Target {
         copy: &mut Copy,
         mode: CopyMode,
         hello: &Hello,
-        note: &[u8],
+        payload: &[u8],
     ) -> Result<(Self, Welcome), SessionError> {
-        let note: Note = serde_json::from_slice(note).map_err(|_| SessionError::Invalid)?;
+        let primary: HelloPayload = serde_json::from_slice(payload).map_err(|_| SessionError::Invalid)?;
         if !is_valid(&hello.images) || (hello.resumes && hello.images != copy.complete_images()) {
             return Err(SessionError::Invalid);
         }
         let syncs_writes = mode == CopyMode::SyncedReplica;
         let failed = copy.error();
         if !hello.resumes {
-            copy.choose_base(worker, &note, mode)?;
+            copy.choose_base(worker, &primary, mode)?;
             Self::prepare_resync(copy, hello)?;
         }
+        let note = primary.note;
         let is_known = copy.stored().lineage == Some(hello.lineages[0]) && copy.has_files(&hello.images);
         let durability = durability_of(copy, hello, &note);
         let position = copy.open_position().map_err(&failed)?;
@@ -269,6 +270,8 @@ impl Target {
         let is_temporary = mode == CopyMode::Move && !copy.is_worth_keeping();
         copy.update(|stored| {
             if hello.resumes {
+                // The guest may have been restarted with another runner, whose writes follow.
+                stored.note.runner_history = note.runner_history.clone().or(stored.note.runner_history.take());
                 stored.record.complete((!syncs_writes).then_some(boot), Timestamp(wall_clock::now()));
             } else {
                 stored.record.begin(hello.attempt, boot);
@@ -352,7 +355,11 @@ impl Target {
         self.limit_undo(copy)?;
 
         match request {
-            Request::Ping => {}
+            Request::Ping => {
+                if let Some(watermark) = Watermark::decode(payload) {
+                    self.flusher.record_watermark(watermark);
+                }
+            }
             _ if copy.record().content == Content::Sealed => return Err(SessionError::Sealed),
             Request::Write(extent) if self.is_inside(extent) && extent.bytes == payload.len() as u64 => {
                 self.change(copy, extent, Overwrite::Data, |file| file.write_all_at(payload, extent.offset))?;

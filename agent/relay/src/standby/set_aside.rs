@@ -8,7 +8,7 @@ use blixard_model::replication::{CopyMode, CopyRecord};
 use blixard_model::types::Attempt;
 
 use super::copy::{Copy, CopyError, Stored, identities};
-use crate::wire::ImageSpec;
+use crate::wire::{HelloPayload, ImageSpec};
 use crate::worker::Worker;
 
 impl Copy {
@@ -41,15 +41,21 @@ impl Copy {
     }
 
     /// Chooses the images that a resync from the volumes of `primary` overwrites.
-    pub fn choose_base(&mut self, worker: &Worker, primary: &Note, mode: CopyMode) -> Result<(), CopyError> {
-        if let Some(reason) = self.stored().note.reason_to_keep(primary)
+    pub fn choose_base(&mut self, worker: &Worker, primary: &HelloPayload, mode: CopyMode) -> Result<(), CopyError> {
+        let is_rolled_back = primary.watermark.zip(self.watermark()?).is_some_and(|(now, last)| now.is_behind(last));
+        let reason = self.stored().note.reason_to_keep(&primary.note);
+        if let Some(reason) = reason.or(is_rolled_back.then_some(Reason::PrimaryOlder))
             && self.is_worth_keeping()
         {
             self.set_aside(worker, reason)?;
         }
+        if is_rolled_back {
+            // The next copy continues the primary's version, so the same rollback must not set it aside too.
+            self.open_position().and_then(|mut position| position.store_watermark(None)).map_err(self.error())?;
+        }
 
         // A move's copy is deleted if the move ends, so it must not consume a copy that was set aside.
-        if mode != CopyMode::Move && self.is_empty() { self.reuse(worker, primary) } else { Ok(()) }
+        if mode != CopyMode::Move && self.is_empty() { self.reuse(worker, &primary.note) } else { Ok(()) }
     }
 
     /// Returns whether the images are an earlier state of the volumes, or what damage has left of one.

@@ -16,10 +16,12 @@ mod older_copies;
 mod orderly_stops;
 mod peer;
 mod peers;
+mod primary_rollbacks;
 mod released;
 mod replicas;
 mod resyncs;
 mod rollbacks;
+mod runner_histories;
 mod slow_standbys;
 mod verify;
 

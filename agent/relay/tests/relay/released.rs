@@ -6,12 +6,14 @@ use std::path::Path;
 use std::process::Command;
 
 use blixard_host::files::FileIdentity;
+use blixard_host::volumes::note::Note;
 use blixard_model::migration::{BlockedReason, Failure};
 use blixard_model::replication::{CopyMode, Denial};
 use blixard_model::types::{Attempt, BootTime};
 use blixard_relay::migration::wire as migration;
 use blixard_relay::wire::{
-    self, Content, Durability, Extent, Hello, ImageSpec, Position, Proof, Receipt, Request, Response,
+    self, Content, Durability, Extent, Hello, HelloPayload, ImageSpec, Position, Proof, Receipt, Request, Response,
+    Watermark,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -97,6 +99,20 @@ fn the_proof_of_a_closed_copy_keeps_its_released_bytes() {
     let released = [&[2, 0xac, 2, 7, 1][..], &[9; 16]].concat();
     assert_eq!(Receipt::encode(Durability::Closed, proof), released);
     assert_eq!(Receipt::decode(&released), Receipt { durability: Some(Durability::Closed), proof: Some(proof) });
+}
+
+#[test]
+fn a_watermark_is_invisible_to_a_standby_and_absent_from_a_primary_before_level_12() {
+    let released = fs::read(format!("{RELEASES}/11/stopped/note.json")).unwrap();
+    let note: Note = serde_json::from_slice(&released).unwrap();
+    let received: HelloPayload = serde_json::from_slice(&released).unwrap();
+    assert_eq!(received, HelloPayload { note: note.clone(), watermark: None });
+
+    let payload = HelloPayload { note, watermark: Some(Watermark { series: u64::MAX, count: 7 }) };
+    let sent = serde_json::to_vec(&payload).unwrap();
+    assert_eq!(serde_json::from_slice::<Note>(&sent).unwrap(), payload.note);
+    assert_eq!(serde_json::from_slice::<HelloPayload>(&sent).unwrap(), payload);
+    assert_eq!(Watermark::decode(&[]), None);
 }
 
 /// Both relays derive this name, and it is stored across a reboot into another release.

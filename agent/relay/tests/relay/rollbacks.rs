@@ -48,12 +48,14 @@ fn replicated(mode: CopyMode) -> Cluster {
 
 /// Writes to the last chunk for so long that only the position reveals a loss of earlier writes.
 fn outlast_syncs(cluster: &mut Cluster) {
-    let position = cluster.standby().copy("../position");
+    let path = cluster.standby().copy("../position");
+    // The rest of the file also changes without a sync of the images.
+    let read_position = || fs::read(&path).unwrap().first_chunk::<16>().copied();
     // The standby syncs once per second. The primary asks as often, and forgets a chunk after the second response.
     for seed in 10..15 {
-        let before = fs::read(&position).unwrap();
+        let before = read_position();
         cluster.write(2 * MIB, Change::Data(pattern(seed, 4096)));
-        cluster.wait_for(|_| fs::read(&position).unwrap() != before);
+        cluster.wait_for(|_| read_position() != before);
     }
 }
 
@@ -163,6 +165,19 @@ fn a_damaged_position_costs_a_comparison_and_no_data() {
     cluster.wait_for_resync();
     cluster.write(0, Change::Data(pattern(1, 4096)));
     outlast_syncs(&mut cluster);
+    cluster.assert_equal();
+}
+
+#[test]
+fn garbage_in_the_position_does_not_hide_a_rollback() {
+    let mut cluster = replicated(CopyMode::SyncedReplica);
+    let mut snapshot = Snapshot::take(&cluster);
+    cluster.write(0, Change::Data(pattern(1, 4096)));
+    outlast_syncs(&mut cluster);
+
+    let (_, position, _) = snapshot.0.iter_mut().find(|(path, ..)| path.ends_with("position")).unwrap();
+    *position = b"garbage!garbage!".to_vec();
+    roll_back_and_resync(&mut cluster, &snapshot);
     cluster.assert_equal();
 }
 
