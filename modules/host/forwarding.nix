@@ -92,8 +92,9 @@ let
     # The user's own rules then decide.
     || firewall.enable && firewall.filterForward;
 
-  # With br_netfilter, a bridged frame passes this chain with its bridge as both interfaces. nftables cannot compare two
-  # fields, so a set learns the pairs of equal ones.
+  isFiltered = cfg.enable && forwards && !routesOnPurpose;
+  # While this file exists, the network service keeps the table installed. agent/net/src/plan/forwarding.rs explains the rules.
+  marker = "/run/blixard-forwarding-filter";
   table = "ip blixard-forwarding";
   removal = "add table ${table}; delete table ${table}";
   filter = lib.concatStringsSep "; " [
@@ -109,28 +110,40 @@ let
       "iif . oif != @same-link drop"
     ])
   ];
-  nft = commands: "${pkgs.coreutils}/bin/env nft '${commands}'";
-  setForwarding = value: ''${pkgs.runtimeShell} -c "echo ${value} > /proc/sys/net/ipv4/ip_forward"'';
-  # Removing the sysctl does not turn forwarding off, so it ends with the filter. A host that starts to route on purpose keeps
-  # the unit, and so its forwarding.
-  commands =
-    if routesOnPurpose then
-      {
-        ExecStart = nft removal;
-        ExecReload = nft removal;
-      }
-    else
-      {
-        ExecStart = [
-          (nft filter)
-          (setForwarding "1")
-        ];
-        ExecReload = nft filter;
-        ExecStop = [
-          (setForwarding "0")
-          (nft removal)
-        ];
-      };
+  setForwarding = value: "echo ${value} > /proc/sys/net/ipv4/ip_forward";
+
+  # Like a firewall, it is in place before any link is up. Its stop changes nothing, because a rollback to a release without
+  # the unit still needs forwarding.
+  unit = {
+    description = "Filter that limits IPv4 forwarding to Blixard's guests";
+    wantedBy = [ "multi-user.target" ];
+    wants = [ "network-pre.target" ];
+    after = [ "systemd-modules-load.service" ];
+    before = [ "network-pre.target" ];
+    unitConfig.DefaultDependencies = false;
+    path = [ pkgs.nftables ];
+    serviceConfig = {
+      Type = "oneshot";
+      RemainAfterExit = true;
+      ExecStart = [
+        "${pkgs.coreutils}/bin/touch ${marker}"
+        "${pkgs.coreutils}/bin/env nft '${filter}'"
+        ''${pkgs.runtimeShell} -c "${setForwarding "1"}"''
+      ];
+      CapabilityBoundingSet = [ "CAP_NET_ADMIN" ];
+      NoNewPrivileges = true;
+      RestrictAddressFamilies = [ "AF_NETLINK" ];
+    };
+  };
+
+  # Removing the sysctl does not turn forwarding off, so it ends with the filter, unless the host now routes on purpose.
+  endOfFilter = ''
+    if [ -e ${marker} ]; then
+      ${lib.optionalString (!routesOnPurpose) (setForwarding "0")}
+      rm ${marker}
+      ${lib.getExe pkgs.nftables} '${removal}'
+    fi
+  '';
 
   refusals =
     optional ((forwards || hasFilters) && nftables.enable && nftables.flushRuleset) ''
@@ -149,33 +162,15 @@ let
     '') (lib.optionals forwards disablesForwarding);
 in
 {
-  config = lib.optionalAttrs (options ? boot) (
-    lib.mkIf cfg.enable {
-      assertions = map (text: {
-        assertion = false;
-        message = "services.blixard on ${hostName}: ${text}";
-      }) refusals;
-      # Stronger than the default of NixOS, and weaker than a user's setting.
-      boot.kernel.sysctl = lib.mkIf forwards { ${ownKey} = lib.mkOverride 900 true; };
+  config = lib.optionalAttrs (options ? boot) {
+    assertions = map (text: {
+      assertion = false;
+      message = "services.blixard on ${hostName}: ${text}";
+    }) (lib.optionals cfg.enable refusals);
+    # Stronger than the default of NixOS, and weaker than a user's setting.
+    boot.kernel.sysctl = lib.mkIf (cfg.enable && forwards) { ${ownKey} = lib.mkOverride 900 true; };
 
-      # Like a firewall, it is in place before any link is up, and a switch replaces its rules in one step.
-      systemd.services.blixard-forwarding-filter = lib.mkIf forwards {
-        description = "Filter that limits IPv4 forwarding to Blixard's guests";
-        wantedBy = [ "multi-user.target" ];
-        wants = [ "network-pre.target" ];
-        after = [ "systemd-modules-load.service" ];
-        before = [ "network-pre.target" ];
-        unitConfig.DefaultDependencies = false;
-        reloadIfChanged = true;
-        path = [ pkgs.nftables ];
-        serviceConfig = commands // {
-          Type = "oneshot";
-          RemainAfterExit = true;
-          CapabilityBoundingSet = [ "CAP_NET_ADMIN" ];
-          NoNewPrivileges = true;
-          RestrictAddressFamilies = [ "AF_NETLINK" ];
-        };
-      };
-    }
-  );
+    systemd.services.blixard-forwarding-filter = lib.mkIf isFiltered unit;
+    system.activationScripts.blixard-forwarding = lib.mkIf (!isFiltered) endOfFilter;
+  };
 }

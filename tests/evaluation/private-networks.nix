@@ -57,10 +57,16 @@ let
     networking.nftables.enable = true;
     networking.firewall.filterForward = true;
   };
-  filtersForwarding =
+  # What a switch to this host does about forwarding, if the previous system had the filter.
+  forwardingOf =
     module:
-    lib.hasInfix " drop"
-      (nixos module).systemd.services.blixard-forwarding-filter.serviceConfig.ExecReload or "";
+    let
+      host = nixos module;
+      activation = host.system.activationScripts.blixard-forwarding or "";
+    in
+    lib.optional (host.systemd.services ? blixard-forwarding-filter) "filters"
+    ++ lib.optional (lib.hasInfix "echo 0" activation) "turns off"
+    ++ lib.optional (lib.hasInfix "delete table" activation) "removes";
 
   failures = lib.runTests {
     testOneLineAttachesAnyGuest = case (lib.replicate 4 "backend network:backend") (
@@ -134,21 +140,30 @@ let
           services.dnsmasq.settings.dhcp-range = "10.0.0.100,10.0.0.200";
           boot.kernel.sysctl."net.ipv4.ip_forward" = 0;
         });
-    testOnlyAHostThatWouldNotRouteGetsTheFilter = case [ "plain" ] (
-      lib.attrNames (
-        lib.filterAttrs (_: filtersForwarding) {
-          plain = { };
-          "no private network".services.blixard.networks = lib.mkForce { };
-          "the same key".boot.kernel.sysctl."net.ipv4.conf.all.forwarding" = lib.mkDefault 1;
-          "another key".boot.kernel.sysctl."net.ipv4.ip_forward" = true;
-          docker.virtualisation.docker.enable = true;
-          libvirt.virtualisation.libvirtd.enable = true;
-          networkd.systemd.network = {
-            enable = true;
-            networks.lan.networkConfig.IPMasquerade = "ipv4";
-          };
+    testOnlyAHostThatWouldNotRouteGetsTheFilter = case [ "filters" ] (forwardingOf { });
+    testForwardingEndsWithTheFilter =
+      case
+        (lib.replicate 2 [
+          "turns off"
+          "removes"
+        ])
+        (
+          map forwardingOf [
+            { services.blixard.networks = lib.mkForce { }; }
+            { services.blixard.enable = lib.mkForce false; }
+          ]
+        );
+    testAHostThatRoutesOnPurposeKeepsForwarding = case (lib.replicate 5 [ "removes" ]) (
+      map forwardingOf [
+        { boot.kernel.sysctl."net.ipv4.conf.all.forwarding" = lib.mkDefault 1; }
+        { boot.kernel.sysctl."net.ipv4.ip_forward" = true; }
+        { virtualisation.docker.enable = true; }
+        { virtualisation.libvirtd.enable = true; }
+        {
+          systemd.network.enable = true;
+          systemd.network.networks.lan.networkConfig.IPMasquerade = "ipv4";
         }
-      )
+      ]
     );
     testAFilteringHostIsAccepted = refuses [ ] withNftables;
     testItForwardsForTheGuests = case true (

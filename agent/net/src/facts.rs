@@ -9,7 +9,7 @@ pub mod routing_rules;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use blixard_host::net::link;
@@ -20,6 +20,9 @@ use listeners::Listeners;
 use routing_rules::RoutingRule;
 
 use super::service::Options;
+
+/// Exists while the host forwards only for Blixard's guests. `modules/host/forwarding.nix` creates and removes it.
+const FORWARDING_MARKER: &str = "/run/blixard-forwarding-filter";
 
 /// All that a [`Plan`](super::plan::Plan) needs besides the directory.
 #[derive(Default)]
@@ -33,6 +36,8 @@ pub struct Facts {
     /// The addresses from which the host may connect to its guests.
     pub own_addresses: BTreeSet<IpAddr>,
     pub is_forwarding_off: bool,
+    /// Whether the host must not route between its other links.
+    pub filters_forwarding: bool,
     /// Whether the host takes part in private networks.
     pub has_tunnel: bool,
     /// The floating addresses that the host can have its provider route to it.
@@ -58,6 +63,7 @@ impl Facts {
             own_addresses: assigned.chain(link_local_addresses.iter().copied()).collect(),
             link_local_addresses,
             is_forwarding_off: is_off("ip_forward"),
+            filters_forwarding: Path::new(FORWARDING_MARKER).exists(),
             has_tunnel: options.tunnel_port.is_some(),
             provider_addresses: options.provider_addresses.iter().copied().collect(),
             links,

@@ -4,6 +4,7 @@
 
 pub(super) mod antispoof;
 pub(super) mod firewall;
+mod forwarding;
 mod login_ports;
 pub mod loopback;
 pub mod private;
@@ -41,6 +42,7 @@ impl Plan {
         directory.networks.retain(|name, _| !refused.contains_key(name));
         let services = ServicePlan::new(&directory, facts, silent, progress);
         let rulesets = [
+            (Table::Forwarding, forwarding::ruleset(facts)),
             (Table::TranslatedFirewalls, firewall::translated::ruleset(&directory.firewalls, &services.sources)),
             (Table::Gateways, private::rules::ruleset(&directory, &services.sources)),
             (Table::DirectServices, services::direct::ruleset(&directory, &facts.links)),

@@ -6,9 +6,11 @@
 //! 1. A step that fails skips only the steps that would be unsafe without it.
 //! 2. Only what packets need runs in the loop. The rest is a background job, whose last result the loop reports.
 //! 3. Every program has a deadline, and systemd restarts the service if its loop or a job hangs nevertheless.
+//! 4. A guest keeps its rules for as long as its tap or cgroup exists, also without its VM's file.
 
 mod events;
 mod jobs;
+mod known_guests;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,6 +29,7 @@ use blixard_model::unit::VmUnit;
 use blixard_sys::boot_time;
 use events::Events;
 use jobs::Jobs;
+use known_guests::KnownGuests;
 use sd_notify::NotifyState;
 
 use super::apply::counters::Readings;
@@ -91,12 +94,14 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
     _ = steps.record("serve the firewall rules for `blixard doctor`", host_firewall::serve(run_dir));
 
     let status = NetworkStatus::read(run_dir);
+    let known = steps.record("read which guests had rules", KnownGuests::read(run_dir)).unwrap_or_default();
     let mut service = Service {
         run_dir,
         directory: None,
         options,
         guests: Guests::default(),
-        user_networks: UserNetworks::default(),
+        user_networks: UserNetworks::new(known.user_networks.clone()),
+        known,
         tables: Tables::default(),
         networks: Networks::new(run_dir, options.tunnel_port),
         services: Services::new(run_dir),
@@ -128,6 +133,8 @@ struct Service<'a> {
     options: &'a Options,
     guests: Guests,
     user_networks: UserNetworks,
+    /// The guests of the last pass, which an earlier process may have made.
+    known: KnownGuests,
     tables: Tables,
     networks: Networks,
     services: Services,
@@ -153,6 +160,7 @@ impl Service<'_> {
         let progress = self.jobs.open_connections.output();
 
         let mut plan = Plan::new(directory, &facts, &silent, &progress);
+        let forwarding_error = self.filter_forwarding(&plan);
         let networks = self.networks.apply(&plan, &mut self.tables, &mut self.steps);
         if !plan.links.is_empty() {
             // Rules and DNS refer to links by index, which a new link has only now. So the plan is computed again.
@@ -165,6 +173,7 @@ impl Service<'_> {
             updated_at,
             endpoint,
             networks,
+            forwarding_error,
             failed_probes: silent.to_probes,
             ..NetworkStatus::default()
         };
@@ -173,7 +182,7 @@ impl Service<'_> {
             plan.trust_own_checks(&facts);
         }
 
-        self.guests = Guests::read(self.run_dir, &plan.directory.firewalls, &self.guests.ports)
+        self.guests = Guests::read(self.run_dir, &plan.directory.firewalls, &self.known.taps)
             .map_err(NetworkServiceError::Facts)?;
         let taps = TapPlan::new(&plan, &facts, &self.guests.ports);
         self.jobs.serve_names(&taps.dns);
@@ -181,6 +190,7 @@ impl Service<'_> {
 
         self.add_observations(&plan, readings, &mut status);
         status.loopback = self.close_loopback().map_err(NetworkServiceError::Facts)?;
+        self.remember_guests();
         self.filter_taps(&taps, status);
         let tap_faults = self.attachments.apply(&self.guests.installed, &taps.hairpin_taps, &mut self.steps);
         self.announce_guests();
@@ -193,6 +203,13 @@ impl Service<'_> {
         let reported = self.report_taps(tap_faults);
         _ = self.steps.record("report disconnected VMs to the agent", reported);
         Ok(())
+    }
+
+    /// Installs or removes the forwarding filter. Returns the error if the host lacks a filter that it needs.
+    fn filter_forwarding(&mut self, plan: &Plan) -> Option<String> {
+        let ruleset = &plan.rulesets[&Table::Forwarding];
+        let result = self.steps.record("update the forwarding filter", self.tables.sync(Table::Forwarding, ruleset));
+        if ruleset.is_empty() { None } else { result.err() }
     }
 
     /// Adds what the background jobs have found to `status`.
@@ -250,6 +267,12 @@ impl Service<'_> {
                 return Ok(GuardStatus::new(started.iter().map(|one| one.cgroup_id).collect(), result));
             }
         }
+    }
+
+    /// Records the guests of this pass, before the status lets their launchers start them.
+    fn remember_guests(&mut self) {
+        self.known = KnownGuests::new(&self.guests.ports, &self.user_networks.started);
+        _ = self.steps.record("record which guests have rules", self.known.save(self.run_dir));
     }
 
     /// Installs the rules of the taps, and publishes the completed `status`, for which launchers wait.

@@ -23,6 +23,9 @@ pub fn of(host: &NodeName, status: &NetworkStatus, directory: &Directory) -> Vec
     if let Some(error) = &status.filter_error {
         problems.push(of_spoofing_filter(host, error));
     }
+    if let Some(error) = &status.forwarding_error {
+        problems.push(of_forwarding_filter(host, error));
+    }
     problems.extend(of_guards(host, status));
 
     if status.is_expired(boot_time::now()) {
@@ -76,6 +79,15 @@ fn of_spoofing_filter(host: &NodeName, error: &str) -> Problem {
         ProblemCode::AntiSpoofingFailed,
         Subject::Host(host.as_str()),
         format!("{host} cannot install its anti-spoofing rules, so a guest could take a host's address: {error}"),
+        format!("see `journalctl -u blixard-taps` on {host}"),
+    )
+}
+
+fn of_forwarding_filter(host: &NodeName, error: &str) -> Problem {
+    Problem::new(
+        ProblemCode::FirewallNotEnforced,
+        Subject::Host(host.as_str()),
+        format!("{host} cannot install its forwarding filter, so it routes between its links for any machine: {error}"),
         format!("see `journalctl -u blixard-taps` on {host}"),
     )
 }

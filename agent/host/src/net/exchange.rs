@@ -41,6 +41,9 @@ pub struct NetworkStatus {
     pub filtered_taps: BTreeSet<u32>,
     /// Why the anti-spoofing rules are not installed.
     pub filter_error: Option<String>,
+    /// Why the filter that limits forwarding to guests is not installed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarding_error: Option<String>,
     /// The taps, by interface index, on which only this host can reach the login port.
     #[serde(skip_serializing_if = "GuardStatus::is_unused")]
     pub login_ports: GuardStatus,

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use blixard_model::firewall::FirewallDirectory;
 use blixard_model::types::{InstanceId, NetworkName};
 use blixard_model::unit::{VmUnit, ips_in};
+use serde::{Deserialize, Serialize};
 
 use super::exchange::Unenforceable;
 use super::link;
@@ -54,6 +55,20 @@ pub struct Port {
     pub in_runner: RunnerAddresses,
 }
 
+/// What is needed to find a [`Port`] again without its VM's file.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownTap {
+    unit: VmUnit,
+    index: u32,
+    default_bridge: Option<String>,
+}
+
+impl From<&Port> for KnownTap {
+    fn from(port: &Port) -> Self {
+        Self { unit: port.unit.clone(), index: port.index, default_bridge: port.default_bridge.clone() }
+    }
+}
+
 /// The addresses that a runner gives its guest, on any interface.
 #[derive(Clone, Debug, Default)]
 pub struct RunnerAddresses {
@@ -66,7 +81,7 @@ impl Guests {
     ///
     /// # Errors
     /// The installed VMs or the links cannot be listed.
-    pub fn read(run_dir: &RunDir, firewalls: &FirewallDirectory, previous: &[Port]) -> io::Result<Self> {
+    pub fn read(run_dir: &RunDir, firewalls: &FirewallDirectory, previous: &[KnownTap]) -> io::Result<Self> {
         let mut guests = Self::default();
         for InstalledVm { unit, bridge, .. } in installed(run_dir)? {
             let taps = Taps::from_runner(&Runner::of(&unit.runner));
@@ -75,7 +90,7 @@ impl Guests {
             guests.installed.push(InstalledGuest { unit, default_bridge: bridge, taps, unenforceable });
         }
         let found: BTreeSet<_> = guests.ports.iter().map(|port| port.index).collect();
-        for Port { unit, index, default_bridge, .. } in previous.iter().filter(|port| !found.contains(&port.index)) {
+        for KnownTap { unit, index, default_bridge } in previous.iter().filter(|tap| !found.contains(&tap.index)) {
             let current = ports(unit, &taps(unit), default_bridge.as_deref(), firewalls);
             guests.ports.extend(current.into_iter().find(|port| port.index == *index));
         }

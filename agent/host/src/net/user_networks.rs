@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_model::types::TaskId;
 use blixard_model::unit::{TaskUnit, VmUnit};
+use serde::{Deserialize, Serialize};
 
 use crate::fence::{cgroup_root, unit_groups};
 use crate::files::names_in;
@@ -17,7 +18,7 @@ use crate::run_dir::{self, InstalledTask, RunDir};
 use crate::runner::Runner;
 
 /// A started unit whose guest has user networking.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UserNetwork {
     pub cgroup: PathBuf,
     /// It changes when systemd recreates the cgroup.
@@ -33,7 +34,6 @@ impl UserNetwork {
     }
 }
 
-#[derive(Default)]
 pub struct UserNetworks {
     pub started: Vec<UserNetwork>,
     /// The forwards of each runner in use, or `None` without user networking. This spares parsing every script again.
@@ -41,6 +41,11 @@ pub struct UserNetworks {
 }
 
 impl UserNetworks {
+    /// Begins with the units that an earlier process has found.
+    pub const fn new(started: Vec<UserNetwork>) -> Self {
+        Self { started, by_runner: BTreeMap::new() }
+    }
+
     /// Finds the started units among `vms` and the installed tasks. A unit whose file is deleted or damaged keeps its
     /// entry until it ends.
     ///

@@ -21,10 +21,11 @@ pub enum Table {
     DirectServices,
     TranslatedServices,
     Responses,
+    Forwarding,
 }
 
 impl Table {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::AntiSpoofing,
         Self::TapFirewalls,
         Self::LoginPorts,
@@ -34,6 +35,7 @@ impl Table {
         Self::DirectServices,
         Self::TranslatedServices,
         Self::Responses,
+        Self::Forwarding,
     ];
 
     /// Returns the name without the family.
@@ -45,12 +47,13 @@ impl Table {
             Self::LoginPorts => "blixard-login",
             Self::Loopback => "blixard-loopback",
             Self::Responses => "blixard-responses",
+            Self::Forwarding => "blixard-forwarding",
         }
     }
 
     /// Returns whether the table's counters and dynamic sets keep their contents when its rules change.
     const fn keeps_state(self) -> bool {
-        !matches!(self, Self::Gateways | Self::Responses)
+        !matches!(self, Self::Gateways | Self::Responses | Self::Forwarding)
     }
 }
 
@@ -58,7 +61,7 @@ impl Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let family = match self {
             Self::AntiSpoofing | Self::TapFirewalls | Self::LoginPorts | Self::DirectServices => "netdev",
-            Self::TranslatedFirewalls | Self::TranslatedServices | Self::Responses => "ip",
+            Self::TranslatedFirewalls | Self::TranslatedServices | Self::Responses | Self::Forwarding => "ip",
             Self::Gateways | Self::Loopback => "inet",
         };
         write!(f, "{family} {}", self.name())

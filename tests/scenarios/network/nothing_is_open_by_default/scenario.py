@@ -1,5 +1,7 @@
 """A host routes only for its guests, alone reaches a login port, and closes its own ports to user networking."""
 
+import contextlib
+
 import tunnels
 
 GUEST = "192.168.1.100"
@@ -48,6 +50,17 @@ def flush(table):
     eventually(f"nft list table {table}")
 
 
+@contextlib.contextmanager
+def restarted_with_a_damaged_file():
+    """Restarts the network service while it cannot read the VM's file, and no agent repairs that."""
+    installed = "/run/blixard/vms/web-0.json"
+    alpha.succeed("systemctl stop blixard", f"cp -p {installed} /run", f"truncate -s 9 {installed}",
+                  "systemctl restart blixard-taps")
+    yield
+    alpha.succeed(f"mv /run/web-0.json {installed}", "systemctl start blixard")
+    wait_for_cluster([alpha])
+
+
 with subtest("the host does not route between its other links, but passes translated and bridged traffic"):
     wait_for_cluster([alpha])
     wanted = manifest(alpha)
@@ -64,12 +77,31 @@ with subtest("the host does not route between its other links, but passes transl
     wait_for("translated traffic", lambda: connects("public", "198.51.100.1", 12049), bool)
     assert not connects("public", "192.168.1.77", 2049)
 
+with subtest("the forwarding filter returns after a flush, and outlasts its unit, as does forwarding"):
+    FILTER = "ip blixard-forwarding"
+    RULES = f"nft list chain {FILTER} forward"
     alpha.succeed("systemctl stop blixard-forwarding-filter")
-    assert not connects("public", "192.168.1.77", 2049), "forwarding has outlived its filter"
-    alpha.succeed("echo 1 > /proc/sys/net/ipv4/ip_forward")
+    assert connects("public", "198.51.100.1", 12049)
+    for command in (f"flush table {FILTER}", "flush ruleset"):
+        alpha.succeed(f"nft {command}")
+        eventually(f"{RULES} | grep drop")
+        assert not connects("public", "192.168.1.77", 2049)
+
+with subtest("at boot, the unit installs the same filter without the network service"):
+    restored = alpha.succeed(RULES)
+    alpha.succeed("systemctl stop blixard-taps", f"nft delete table {FILTER}")
     assert connects("public", "192.168.1.77", 2049)
-    alpha.succeed("systemctl start blixard-forwarding-filter", "systemctl reload blixard-forwarding-filter")
+    alpha.succeed("systemctl start blixard-forwarding-filter")
+    assert alpha.succeed(RULES) == restored
     assert not connects("public", "192.168.1.77", 2049)
+    alpha.succeed("systemctl start blixard-taps")
+
+with subtest("a filter that cannot be restored is reported"):
+    lock = f"delete table {FILTER}; add table {FILTER} {{ flags owner; }}"
+    alpha.succeed(f"systemd-run --unit lock sh -c \"(echo '{lock}'; sleep infinity) | nft -i\"")
+    assert "routes between" in wait_for_problem(alpha, "firewall-not-enforced")["message"]
+    alpha.succeed("systemctl stop lock")
+    eventually(f"{RULES} | grep drop")
 
 with subtest("logins use the runner's port, which only the host reaches"):
     update(f"echo '#: {LOGIN_PORT}' > bin/blixard-login-port", ready=f'exec:[ "${{SSH_CONNECTION##* }}" = {LOGIN_PORT} ]')
@@ -82,15 +114,22 @@ with subtest("logins use the runner's port, which only the host reaches"):
     assert connects("lan", GUEST, 22)
     assert not connects("lan", GUEST, LOGIN_PORT)
 
+with subtest("the login port stays closed without the VM's file"), restarted_with_a_damaged_file():
+    assert not connects("lan", GUEST, LOGIN_PORT)
+    flush("netdev blixard-login")
+    assert connects("lan", GUEST, 22)
+    assert not connects("lan", GUEST, LOGIN_PORT)
+
 with subtest("a guest with user networking reaches only the forwarded port of its host"):
     for port, name in ((5432, "secret"), (EPHEMERAL, "secret"), (6000, "forwarded")):
         alpha.succeed(f"systemd-run socat TCP-LISTEN:{port},fork,reuseaddr 'SYSTEM:echo the-{name}'")
     update(f"sed -i -E \"s|-netdev tap,[^ ]*|-netdev '{USER_NETWORK}'|\" bin/microvm-run"
            " && rm share/microvm/tap-interfaces")
     eventually("curl -sf -m 2 http://127.0.0.1:8080/ | grep web-0")
-    flush("inet blixard-loopback")
+    with restarted_with_a_damaged_file():
+        flush("inet blixard-loopback")
     # This is how a container engine publishes a port on the loopback interface.
-    alpha.succeed("nft 'add chain ip own out { type nat hook output priority -100; }; "
+    alpha.succeed("nft 'add table ip own; add chain ip own out { type nat hook output priority -100; }; "
                   f"add rule ip own out ip daddr 127.0.0.1 tcp dport {{ 81, {EPHEMERAL + 1} }} dnat to 127.0.0.1:5432'")
     targets = [f"{LOOPBACK} {port}" for port in (5432, 81, EPHEMERAL, EPHEMERAL + 1)]
     targets += ["198.51.100.1 5432", f"{FORWARDED} 1"]
