@@ -41,9 +41,15 @@ let
   marker = "/run/blixard/disabling";
   startsUnlessDisabling.unitConfig.ConditionPathExists = "!${marker}";
 
-  # A shutdown has its own order, and drains the host instead. A restart of this unit stops nothing.
+  # A switch holds this lock while it stops the removed units. Nothing else tells its stop from an operator's, because the new
+  # system is activated only afterwards.
+  switchLock = "/run/nixos/switch-to-configuration.lock";
+
+  # Only a stop by a switch has any effect, and a restart has none. A shutdown has its own order, and drains the host instead.
   # Each VM's unit is stopped as soon as its guest has exited, because an automatic restart ignores the condition.
   script = ''
+    [ -e ${switchLock} ] || exit 0
+    if ${pkgs.util-linux}/bin/flock --shared --nonblock ${switchLock} true; then exit 0; fi
     [ "$(systemctl is-system-running)" != stopping ] || exit 0
     systemctl list-jobs --no-legend blixard-disable.service | grep -qw stop || exit 0
     touch ${marker}
@@ -57,8 +63,7 @@ let
   disable = {
     description = "Shutdown of the VMs when Blixard is disabled";
     wantedBy = [ "multi-user.target" ];
-    # A rollback to a release without this unit must not stop it. So it stops only with a unit that those releases have too,
-    # and that nothing else stops.
+    # A rollback to a release without this unit must not stop it. So it stops only with a unit that those releases have too.
     partOf = [ "blixard-addresses.service" ];
     after = [ "blixard-addresses.service" ];
     unitConfig.X-StopOnRemoval = false;
@@ -83,8 +88,13 @@ in
 {
   config = lib.mkMerge [
     (lib.mkIf cfg.enable {
-      systemd.services = kept needed.service // {
+      systemd.services = lib.recursiveUpdate (kept needed.service) {
         blixard-disable = disable;
+        # A switch stops only active units, so these start again after an operator has stopped them.
+        blixard-fence.upholds = [
+          "blixard-addresses.service"
+          "blixard-disable.service"
+        ];
         "blixard-auto@" = startsUnlessDisabling;
         "blixard-vm@" = startsUnlessDisabling;
       };

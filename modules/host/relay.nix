@@ -8,6 +8,9 @@
 }:
 let
   inherit (lib) mkOption types;
+  inherit (import (pkgs.path + "/nixos/lib/utils.nix") { inherit config lib pkgs; })
+    escapeSystemdExecArg
+    ;
   cfg = config.services.blixard;
   inherit (cfg) settings;
   inherit (settings.relay) port;
@@ -17,6 +20,12 @@ let
   directory = "/run/blixard/relay";
   # A migration puts a VM on hold there, and brings its files along.
   vmFiles = "/run/blixard/vms";
+
+  # At any other time, running guests need the relay for their writes.
+  stopAtShutdown = ''
+    [ "$(systemctl is-system-running)" = stopping ] || exit 0
+    systemctl stop blixard-relay.socket blixard-relay.service
+  '';
 
   conflicts = lib.filter (table: lib.hasSuffix ":${toString port}" (settings.${table}.listen or "")) [
     "node"
@@ -194,7 +203,7 @@ in
         ExecStop = [
           # A stop that the agent has begun ignores ordering, so nothing else waits for it.
           "-${config.systemd.package}/bin/systemctl stop --state=deactivating blixard-vm@*.service"
-          "${config.systemd.package}/bin/systemctl stop blixard-relay.socket blixard-relay.service"
+          "${pkgs.runtimeShell} -c ${escapeSystemdExecArg stopAtShutdown}"
         ];
         # Those units have their own timeouts.
         TimeoutStopSec = "infinity";

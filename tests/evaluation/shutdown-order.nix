@@ -29,6 +29,18 @@ let
     case (lib.naturalSort names) (lib.naturalSort (map (lib.removeSuffix ".service") after));
 
   failures = lib.runTests {
+    # The guests shut down at an uninstall only if a switch holds this lock.
+    testASwitchTakesTheLockThatAnUninstallLooksFor =
+      let
+        mentionsLock =
+          text: lib.length (builtins.split "/run/nixos/switch-to-configuration[.]lock" text) > 1;
+      in
+      case [ true true ] (
+        map mentionsLock [
+          (nixos { }).systemd.services.blixard-disable.serviceConfig.ExecStop
+          (builtins.readFile (pkgs.path + "/pkgs/by-name/sw/switch-to-configuration-ng/src/main.rs"))
+        ]
+      );
     testScripted =
       keeps
         [

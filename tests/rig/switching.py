@@ -58,6 +58,11 @@ def plan(active: Iterable[str], old: Files, new: Files) -> Plan:
     return result
 
 
+def locked(command: str) -> str:
+    """Returns a command that runs `command` under the lock that a switch holds from its start to its end."""
+    return f"mkdir -p /run/nixos && flock /run/nixos/switch-to-configuration.lock {command}"
+
+
 def _drop_ins(files: Files, unit: str) -> list[str]:
     return [text for path, text in sorted(files.items()) if path.startswith(f"{unit}.d/")]
 

@@ -75,8 +75,18 @@ with subtest("a rollback to a release without blixard-disable.service stops noth
     earlier = {file: text for file, text in new.items() if file != "blixard-disable.service"}
     assert switching.plan(["blixard-disable.service", "blixard-addresses.service"], new, earlier).stop == []
 
-with subtest("a restart of the units that an uninstall begins with stops nothing"):
-    alpha.succeed("systemctl restart blixard-addresses", "systemctl restart blixard-disable")
+with subtest("a stop or restart of a helper unit stops no VM, and an uninstall still finds its units"):
+    # An earlier switch has left its lock file.
+    alpha.succeed(switching.locked("true"))
+    for name in ["addresses", "addresses.target", "disable", "drain", "relay-shutdown"]:
+        for verb in ["restart", "stop"]:
+            alpha.succeed(f"systemctl {verb} blixard-{name}", "systemctl is-active blixard-relay.socket")
+            assert lives(alpha) == before, (verb, name)
+    for name in ["addresses", "disable"]:
+        alpha.wait_until_succeeds(f"systemctl is-active blixard-{name}", timeout=MAX_WAIT)
+
+with subtest("nor does a restart during a switch"):
+    alpha.succeed(switching.locked("systemctl restart blixard-addresses"))
     assert lives(alpha) == before
 
 with subtest("an uninstall shuts each guest down, also one that outlasts the lease, and starts none again"):
@@ -94,7 +104,7 @@ with subtest("an uninstall shuts each guest down, also one that outlasts the lea
     removal = switching.plan(alpha.succeed(ACTIVE).split(), installed, {})
     # A switch has no order. In the worst, everything else has stopped before the guests begin to.
     for name in sorted(removal.stop, key=lambda name: name == "blixard-addresses.service"):
-        alpha.succeed(f"systemctl stop {name}", timeout=MAX_WAIT)
+        alpha.succeed(switching.locked(f"systemctl stop {name}"), timeout=MAX_WAIT)
 
     states = {name: alpha.succeed(f"cat /var/lib/blixard/vms/{name}-0/state").split() for name in ["slow", "quick", "manual"]}
     assert all(state == ["running", "off"] for state in states.values()), states
