@@ -8,6 +8,7 @@ pub mod format;
 pub mod json;
 pub mod migrations;
 pub mod plan;
+pub mod releases;
 pub mod services;
 pub mod status;
 pub mod stdout;

@@ -91,7 +91,7 @@ impl Cluster for Blixard {
         let json = serde_json::to_vec(&Manifest::new(vms).expect("the manifest is valid"))
             .expect("plain data always serializes");
         let started = Instant::now();
-        let request = ManifestRequest { json, from: "the bench".to_owned() };
+        let request = ManifestRequest { json, from: "the bench".to_owned(), ..<_>::default() };
         let applied = clients[0].local.apply(request).await.expect("a manifest can be applied").into_inner();
         assert_eq!(applied.result, "applied", "each manifest is different");
         started.elapsed()

@@ -35,14 +35,14 @@ impl Servers {
     /// Applies `manifest`.
     pub async fn declare(&self, manifest: &str) {
         let client = client::connect(&self.members[0].dir.join("run/api.sock")).await;
-        let request = ManifestRequest { json: manifest.into(), from: "the bench".to_owned() };
+        let request = ManifestRequest { json: manifest.into(), from: "the bench".to_owned(), ..<_>::default() };
         let applied = client.expect("a server listens").apply(request).await.expect("a manifest can be applied");
         assert_eq!(applied.into_inner().result, "applied", "each manifest is different");
     }
 
     pub async fn plan(&self, manifest: &str) {
         let client = client::connect(&self.members[0].dir.join("run/api.sock")).await;
-        let request = ManifestRequest { json: manifest.into(), from: String::new() };
+        let request = ManifestRequest { json: manifest.into(), from: String::new(), ..<_>::default() };
         client.expect("a server listens").plan(request).await.expect("a manifest can be planned");
     }
 

@@ -42,6 +42,7 @@ use handlers::status::status;
 pub use handlers::task_output::TaskFiles;
 pub use middleware::auth::{AuthenticatedApi, Credential};
 pub use middleware::caller::Caller;
+pub(crate) use middleware::caller::account_name;
 pub use middleware::routing::ApiRouter;
 use middleware::scope::VmScope;
 use middleware::{concurrency, routing};

@@ -3,6 +3,7 @@
 pub mod agent;
 pub mod amendment;
 pub mod api;
+pub mod author_note;
 pub mod config;
 mod disk_task;
 pub mod doctor;

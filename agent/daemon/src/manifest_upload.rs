@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::{Handle, ProposeError};
+use blixard_model::author::{AUTHORS_SINCE, Author};
 use blixard_model::command::{Command, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Hash, Level};
@@ -82,8 +83,11 @@ impl<'a> Submission<'a> {
         Self { handle, manifest, uploads: 0 }
     }
 
-    pub const fn offer(&self, from: ManifestOrigin) -> Command {
-        Command::OfferManifestHash { hash: self.manifest.hash, from }
+    /// Returns the offer. An author alone must not raise the feature level, which would prevent downgrades.
+    pub fn offer(&self, from: ManifestOrigin, author: &Author) -> Command {
+        let is_recorded = self.handle.read(|state, _| state.level() >= Some(AUTHORS_SINCE)).unwrap_or(false);
+        let author = if is_recorded { author.clone() } else { Author::default() };
+        Command::OfferManifestHash { hash: self.manifest.hash, from, author }
     }
 
     /// Returns whether `reply` is the result of the submission. Otherwise uploads the manifest, or waits.

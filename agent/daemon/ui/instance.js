@@ -13,6 +13,7 @@ import {
   lines,
   linked,
   liveMigration,
+  moment,
   Panel,
   since,
   standbyCopy,
@@ -144,9 +145,31 @@ function about(shown, details) {
     "Last migration": shown.last_migration && lastMigration(shown.last_migration),
     Readiness: details?.explained?.readiness,
     Rehearsal: details?.explained?.rehearsal,
+    ...releases(details),
     Runner: details?.explained?.instance.runner,
   });
   return html`<${Panel} title="Details">${all}<//>`;
+}
+
+/**
+ * Returns the facts about the declared release, and about the running one if that is another.
+ * @param {InstanceDetails | null} details
+ * @returns {Record<string, Children>}
+ */
+function releases(details) {
+  const known = details?.explained?.releases;
+  if (!known) return {};
+  const [other] = known.running;
+  if (!other) return { Release: release(known.declared) };
+  return { "Declared release": release(known.declared), "Running release": release(other.release) };
+}
+
+/** @param {Release | null} known */
+function release(known) {
+  if (!known) return "not recorded";
+  const { revision, short_revision, person, at } = known;
+  const name = short_revision ? html`<code title=${revision}>${short_revision}</code>` : "unknown";
+  return html`revision ${name}${person && `, by ${person}`}, ${moment(at)}`;
 }
 
 /** Shows the mode, and its explanation on request. @param {string} explained */

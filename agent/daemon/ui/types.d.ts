@@ -119,6 +119,14 @@ interface Status {
   instances: Difference<Instance>;
 }
 
+interface Release {
+  revision: string;
+  short_revision: string;
+  dirty: boolean;
+  person: string;
+  at: number;
+}
+
 interface InstanceDetails {
   history: ClusterEvent[];
   explained: {
@@ -131,6 +139,8 @@ interface InstanceDetails {
     rehearsal?: string;
     rules?: string;
     floating?: string[];
+    /** `running` has this instance only if it runs another release than the declared one. */
+    releases?: { declared: Release | null; running: { release: Release | null }[] } | null;
   } | null;
   uses: { memory_bytes: number | null; processor_ns: number | null } | null;
   firewall?: Firewall | null;

@@ -106,6 +106,8 @@ limits! {
     REQUEST = 4160 << 10, "bytes", "API request";
     MANIFEST_REQUEST = manifest::MAX_BYTES + (64 << 10), "bytes", "API request with a manifest, from an operator or admin";
     NAME = 256, "bytes", "name, filter or origin in a request";
+    AUTHOR = crate::author::MAX_AUTHOR_CHARS, "characters", "recorded part of a revision, or of the person who deployed it";
+    AUTHOR_VMS = crate::author::MAX_AUTHOR_VMS, "VMs", "VMs of one `deploy --vm` whose revision is recorded";
     USER_VMS = 100, "VMs", "VMs to which a user is limited";
     REBOOT_HOSTS = 10_000, "hosts", "hosts of a rolling reboot";
     TASK_ARGUMENTS = 10_000, "arguments", "arguments of a task";

@@ -550,6 +550,9 @@ pub struct Held {
     pub since: u64,
     #[prost(string, repeated, tag = "4")]
     pub diff: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if neither the revision nor the person is known.
+    #[prost(message, optional, tag = "5")]
+    pub release: ::core::option::Option<Release>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ManifestRequest {
@@ -559,6 +562,9 @@ pub struct ManifestRequest {
     /// The user or host that applies the manifest, recorded in the history.
     #[prost(string, tag = "2")]
     pub from: ::prost::alloc::string::String,
+    /// The revision from which the manifest was built, with the suffix -dirty for a dirty tree. May be empty.
+    #[prost(string, tag = "3")]
+    pub revision: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PlanReply {
@@ -703,6 +709,9 @@ pub struct ListManifestsRequest {
     /// Asks whether switching a host to a manifest may roll the cluster back.
     #[prost(message, optional, tag = "2")]
     pub rollback: ::core::option::Option<RollbackQuery>,
+    /// Also requests the releases of all VMs.
+    #[prost(bool, tag = "3")]
+    pub with_releases: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RollbackQuery {
@@ -731,6 +740,52 @@ pub struct ListManifestsReply {
     /// The response to a RollbackQuery. Absent from servers before version 0.5.0.
     #[prost(message, optional, tag = "3")]
     pub rollback: ::core::option::Option<RollbackPlan>,
+    /// Sorted by name. A VM is missing if its declaration has not changed since feature level 12.
+    #[prost(message, repeated, tag = "4")]
+    pub releases: ::prost::alloc::vec::Vec<VmReleases>,
+}
+/// How a manifest or a VM's declaration came into the cluster. Control characters are escaped.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Release {
+    /// Usually a commit id. Empty if it is not known, like the next field.
+    #[prost(string, tag = "1")]
+    pub revision: ::prost::alloc::string::String,
+    /// For display: abbreviated, and with the suffix -dirty.
+    #[prost(string, tag = "2")]
+    pub short_revision: ::prost::alloc::string::String,
+    /// Whether the tree had uncommitted changes.
+    #[prost(bool, tag = "3")]
+    pub dirty: bool,
+    /// Empty if the person is not known.
+    #[prost(string, tag = "4")]
+    pub person: ::prost::alloc::string::String,
+    /// Unix time in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub at: u64,
+    /// For a manifest from `deploy --vm`: the only VMs that come from this revision.
+    #[prost(string, repeated, tag = "6")]
+    pub vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VmReleases {
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub declared: ::core::option::Option<Release>,
+    /// The instances that run another release than the declared one.
+    #[prost(message, repeated, tag = "3")]
+    pub running: ::prost::alloc::vec::Vec<RunningRelease>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunningRelease {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// Absent if the cluster has no record of that release.
+    #[prost(message, optional, tag = "2")]
+    pub release: ::core::option::Option<Release>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Head {
@@ -742,6 +797,9 @@ pub struct Head {
     pub from: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "4")]
     pub diff: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if neither the revision nor the person is known.
+    #[prost(message, optional, tag = "5")]
+    pub release: ::core::option::Option<Release>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptManifestRequest {
@@ -803,6 +861,9 @@ pub struct Explained {
     /// Its readiness check, and whether that is only advisory.
     #[prost(string, tag = "11")]
     pub readiness: ::prost::alloc::string::String,
+    /// The declared release of its VM, and this instance's if it runs another. Absent if there is no record.
+    #[prost(message, optional, tag = "12")]
+    pub releases: ::core::option::Option<VmReleases>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -880,6 +941,9 @@ pub struct Event {
     /// The user who requested the action, in an event of kind asked.
     #[prost(string, tag = "9")]
     pub person: ::prost::alloc::string::String,
+    /// The release of the manifest in an event of kind head, if its revision or its person is known.
+    #[prost(message, optional, tag = "10")]
+    pub release: ::core::option::Option<Release>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutVmRequest {
@@ -1483,6 +1547,9 @@ pub struct Token {
     /// The role of the joining host. Empty to use the host's configured role.
     #[prost(string, tag = "6")]
     pub role: ::prost::alloc::string::String,
+    /// Who created the token. Empty if that was below feature level 12.
+    #[prost(string, tag = "7")]
+    pub creator: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeTokenRequest {
@@ -1512,9 +1579,6 @@ pub struct BackupRequest {
 pub struct BackupPiece {
     #[prost(bytes = "vec", tag = "1")]
     pub bytes: ::prost::alloc::vec::Vec<u8>,
-    /// Whether the backup leaves out the saved files, because its server has no cluster secret to encrypt them with.
-    #[prost(bool, tag = "2")]
-    pub lacks_saved_files: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeaderRequest {
@@ -2365,6 +2429,9 @@ pub struct User {
     /// The VMs to which a viewer or operator is limited. Empty for no limit.
     #[prost(string, repeated, tag = "4")]
     pub vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Who added the user, in a response. Empty if that was below feature level 12.
+    #[prost(string, tag = "5")]
+    pub creator: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListUsersRequest {

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 40] = [
+const SHOWN: [&str; 43] = [
     "AddressOutage",
     "Amount",
     "Attachment",
@@ -34,12 +34,15 @@ const SHOWN: [&str; 40] = [
     "ReachPath",
     "ReadFirewallReply",
     "Reboots",
+    "Release",
     "Rollout",
+    "RunningRelease",
     "Standby",
     "Task",
     "Upgrade",
     "UsageSample",
     "Verdict",
+    "VmReleases",
     "VolumeBackup",
     "VolumeJob",
     "VolumeJobProgress",

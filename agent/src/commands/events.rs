@@ -59,6 +59,7 @@ struct Event<'a> {
     node: Option<&'a str>,
     reason: Option<&'a str>,
     person: Option<&'a str>,
+    release: serde_json::Value,
 }
 
 /// Prints events. With `--follow --vm`, exits when the VM is removed.
@@ -143,7 +144,7 @@ async fn read(args: &EventsArgs, since: u64, after: &mut u64, last_contact: &mut
 }
 
 fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
-    let proto::Event { number, index, at, kind, instance, node, reason, vm, person } = event;
+    let proto::Event { number, index, at, kind, instance, node, reason, vm, person, release } = event;
     if as_json {
         let event = Event {
             number: *number,
@@ -155,6 +156,7 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
             node: some(node.as_str()),
             reason: some(reason.as_str()),
             person: some(person.as_str()),
+            release: crate::output::releases::manifest_json(release.as_ref()),
         };
         return serde_json::to_string(&event).expect("strings and numbers always serialize") + "\n";
     }
@@ -207,6 +209,7 @@ mod tests {
                 reason,
                 vm,
                 person: String::new(),
+                release: None,
             }
         };
         let lines = [

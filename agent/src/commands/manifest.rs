@@ -19,11 +19,11 @@ use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::plan::{section, write_err};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
-use crate::output::{json, text};
+use crate::output::{json, releases, text};
 
 #[derive(Subcommand, Debug)]
 pub enum ManifestCommand {
-    /// List applied manifests, oldest first, and pending manifests
+    /// List applied manifests, oldest first, and pending manifests, with their revisions and authors
     ///
     /// The most recently applied manifest is the current manifest. An earlier manifest, as from a host that has booted
     /// an old generation, is pending until an operator accepts it. Switching a host back from the current manifest needs
@@ -32,9 +32,13 @@ pub enum ManifestCommand {
     #[command(after_long_help = "\
 Examples:
   blixard manifest ls
+  blixard manifest ls --vms
   blixard manifest ls --json | jq '.held'")]
     #[command(visible_alias = "list")]
     Ls {
+        /// List the release of each VM instead; the JSON output always has both
+        #[arg(long)]
+        vms: bool,
         #[command(flatten)]
         options: ReadOptions,
     },
@@ -69,18 +73,26 @@ Examples:
 
 pub async fn run(command: ManifestCommand) -> CliResult {
     match command {
-        ManifestCommand::Ls { options } => list(&options).await,
+        ManifestCommand::Ls { vms, options } => list(&options, vms).await,
         ManifestCommand::Accept { node, confirm, options } => accept(&options, confirm, node).await,
         ManifestCommand::Rollback { confirm, options } => roll_back(&options, confirm).await,
     }
 }
 
-/// Prints the applied and the pending manifests.
-async fn list(options: &ReadOptions) -> CliResult {
+/// Prints the applied and the pending manifests, or the releases of the VMs.
+async fn list(options: &ReadOptions, lists_vms: bool) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ListManifestsRequest { freshness: options.freshness().into(), rollback: None };
+    let with_releases = lists_vms || options.output.json;
+    let request = proto::ListManifestsRequest { freshness: options.freshness().into(), rollback: None, with_releases };
     let reply = client.list_manifests(request).await.map_err(CliError::Rpc)?.into_inner();
-    print(&if options.output.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
+
+    if options.output.json {
+        print(&json::manifests(reply))
+    } else if lists_vms {
+        print(&releases::table(&reply.releases, current_style()))
+    } else {
+        print(&text::manifests(&reply, current_style()))
+    }
 }
 
 /// Applies the pending manifest that `node` has offered, or the only pending manifest.
@@ -109,10 +121,15 @@ async fn roll_back(options: &WriteOptions, confirm: ConfirmOptions) -> CliResult
     print_applied(&mut client, options.output, reply.get_ref()).await
 }
 
-pub async fn apply(options: &WriteOptions, confirm: ConfirmOptions, file: &Path) -> CliResult {
+pub async fn apply(
+    options: &WriteOptions,
+    confirm: ConfirmOptions,
+    file: &Path,
+    revision: Option<String>,
+) -> CliResult {
     let (json, _) = read_new_manifest(file)?;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ManifestRequest { json, from: requester() };
+    let request = proto::ManifestRequest { json, from: requester(), revision: revision.unwrap_or_default() };
     if confirm
         .confirm(&mut client, "apply the manifest", Operation::Apply(request.clone()), options.output)
         .await?
@@ -172,7 +189,7 @@ pub async fn request_plan(
     json: Vec<u8>,
     manifest: Manifest,
 ) -> Result<proto::PlanReply, CliError> {
-    let rejection = match client.plan(proto::ManifestRequest { json, from: requester() }).await {
+    let rejection = match client.plan(proto::ManifestRequest { json, from: requester(), ..<_>::default() }).await {
         Ok(reply) => return Ok(reply.into_inner()),
         Err(status) if status.code() == tonic::Code::InvalidArgument => status,
         Err(status) => return Err(CliError::Rpc(status)),
@@ -200,7 +217,7 @@ async fn print_applied(client: &mut Client, output: OutputFormat, reply: &proto:
 
 /// Prints the changes that the history records for the manifest that was just applied.
 async fn print_changes(client: &mut Client, hash: &str) {
-    let request = proto::ListManifestsRequest { freshness: proto::Freshness::Linearizable.into(), rollback: None };
+    let request = proto::ListManifestsRequest { freshness: proto::Freshness::Linearizable.into(), ..<_>::default() };
     // The manifest is current, so the command has succeeded even if this read fails.
     let changes = match client.list_manifests(request).await {
         Ok(reply) => reply.into_inner().heads.into_iter().rfind(|head| head.hash == hash).map(|head| head.diff),

@@ -1,5 +1,7 @@
 //! `blixard user`.
 
+mod removal;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -48,7 +50,7 @@ Examples:
   blixard user add ann --role operator --vm web
   blixard user add wall --role viewer --ttl 30d --out /tmp/wall.pem")]
     Add(AddArgs),
-    /// List users with their roles and VM limits
+    /// List users with their roles, VM limits and creators
     #[command(after_long_help = "\
 Examples:
   blixard user ls")]
@@ -58,6 +60,8 @@ Examples:
         options: ReadOptions,
     },
     /// Remove a user and close their web UI and console sessions
+    ///
+    /// The command names the users and join tokens that this user has created. They stay valid until you remove them.
     #[command(after_long_help = "\
 Examples:
   blixard user rm oncall")]
@@ -97,11 +101,7 @@ pub async fn run(command: UserCommand) -> CliResult {
     match command {
         UserCommand::Add(args) => add(args).await,
         UserCommand::Ls { options } => list(&options).await,
-        UserCommand::Rm { name, options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            client.remove_user(proto::RemoveUserRequest { name: name.to_string() }).await.map_err(CliError::Rpc)?;
-            options.output.print_message(&format!("{name} is removed"))
-        }
+        UserCommand::Rm { name, options } => removal::remove(&name, &options).await,
     }
 }
 
@@ -127,7 +127,13 @@ async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) ->
     written.map_err(|source| CliError::WriteIdentity { path: path.clone(), source })?;
 
     let expires = now() + ttl.as_secs() * 1000;
-    let user = proto::User { name: name.to_string(), role: role.to_string(), expires, vms: vms.clone() };
+    let user = proto::User {
+        name: name.to_string(),
+        role: role.to_string(),
+        expires,
+        vms: vms.clone(),
+        creator: String::new(),
+    };
     let mut request = proto::AddUserRequest {
         user: None,
         limited_user: None,
@@ -201,12 +207,15 @@ async fn list(options: &ReadOptions) -> CliResult {
         let left =
             user.expires.checked_sub(style.now).map_or(Cell::new("expired", Colour::Bad), |left| age(left).into());
         let vms = if user.vms.is_empty() { "all".to_owned() } else { user.vms.join(", ") };
-        vec![user.name.as_str().into(), user.role.as_str().into(), left, vms.into()]
+        let creator = if user.creator.is_empty() { "-" } else { &user.creator };
+        vec![user.name.as_str().into(), user.role.as_str().into(), left, vms.into(), creator.into()]
     };
-    let table =
-        render(&["USER", "ROLE", "EXPIRES IN", "VMS"], &users.iter().map(row).collect::<Vec<_>>(), style.coloured);
-    let shape =
-        |user: &proto::User| json!({ "name": user.name, "role": user.role, "vms": user.vms, "expires": user.expires });
+    let rows: Vec<_> = users.iter().map(row).collect();
+    let table = render(&["USER", "ROLE", "EXPIRES IN", "VMS", "CREATED BY"], &rows, style.coloured);
+    let shape = |user: &proto::User| {
+        let creator = Some(&user.creator).filter(|creator| !creator.is_empty());
+        json!({ "name": user.name, "role": user.role, "vms": user.vms, "expires": user.expires, "creator": creator })
+    };
     options.output.print_result(table.trim_end(), || json!({ "users": users.iter().map(shape).collect::<Vec<_>>() }))
 }
 

@@ -11,6 +11,7 @@ mod outdated;
 mod restart;
 mod start_stop;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Show the details of a VM, including its memory and CPU usage
+    /// Show the details of a VM, including who has deployed it, and its memory and CPU usage
     #[command(visible_alias = "info")]
     #[command(after_long_help = "\
 Examples:
@@ -201,7 +202,8 @@ Examples:
     /// Update a VM to its latest configuration
     ///
     /// By default, VMs are updated automatically, one instance at a time. Use this command if the VM's updatePolicy
-    /// disables that, or to retry a failed update.
+    /// disables that, to retry a failed update, or to accept that an update leaves a data directory or the root volume
+    /// behind.
     #[command(after_long_help = "\
 Examples:
   blixard vm update web")]
@@ -216,7 +218,8 @@ Examples:
     /// The instances are rolled back one at a time, in the same way as they are updated. Volumes keep their current
     /// data, unless --volumes is given. The rollback stays in effect until the VM's runners, resources or checks
     /// change, or you run `blixard vm update`. If the previous configuration has no root volume, the guest runs without
-    /// that data, which is kept for the next update.
+    /// that data, which is kept for the next update. If an update is held because the declared configuration is older
+    /// than the data, this command starts that configuration.
     #[command(after_long_help = "\
 Examples:
   blixard vm rollback web")]
@@ -315,10 +318,12 @@ async fn show(options: &ReadOptions, name: &str) -> CliResult {
     status.services.retain(|service| named.iter().any(|instance| instance.vm == service.vm));
     let usage = measure(options, &named).await?;
     let volumes = used_volumes(options, &named).await?;
+    let mut releases = releases_of(options, name).await?;
     let details = |(instance, usage): (&proto::Instance, InstanceUsage)| {
         let backed_up =
             volumes.iter().find(|volumes| volumes.instance == instance.name).map(|volumes| volumes.backed_up);
-        InstanceDetails { usage, last_backup: backed_up.filter(|at| *at > 0) }
+        let releases = releases.remove(&instance.name).unwrap_or_default();
+        InstanceDetails { usage, last_backup: backed_up.filter(|at| *at > 0), releases }
     };
     let details: Vec<_> = named.iter().zip(usage).map(details).collect();
     print(&if options.output.json {
@@ -326,6 +331,14 @@ async fn show(options: &ReadOptions, name: &str) -> CliResult {
     } else {
         text::vm(&named, &details, &status.services, current_style())
     })
+}
+
+/// Returns the releases of a VM or an instance, by instance name. The read is stale, so that it needs no quorum.
+async fn releases_of(options: &ReadOptions, name: &str) -> Result<BTreeMap<String, proto::VmReleases>, CliError> {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ExplainRequest { vm: name.to_owned(), freshness: proto::Freshness::Stale.into() };
+    let explained = client.explain(request).await.map_err(CliError::Rpc)?.into_inner().instances;
+    Ok(explained.into_iter().filter_map(|one| Some((one.instance?.name, one.releases?))).collect())
 }
 
 /// Returns the volumes that are in use, if one of `named` has any. The read is stale, so that it needs no quorum.

@@ -103,7 +103,8 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
             (format!("adding {name}"), Change::Add(host), options)
         }
         WhatIfCommand::Apply { file, options } => {
-            let manifest = proto::ManifestRequest { json: read_manifest(&file)?.0, from: String::new() };
+            let manifest =
+                proto::ManifestRequest { json: read_manifest(&file)?.0, from: String::new(), ..<_>::default() };
             (format!("applying {}", file.display()), Change::Apply(manifest), options)
         }
     };

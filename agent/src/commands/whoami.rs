@@ -21,7 +21,7 @@ pub async fn whoami(options: &WriteOptions) -> CliResult {
         }
     })?;
     let proto::WhoAmIReply { user, host } = reply.into_inner();
-    let proto::User { name, role, expires, vms } = user.unwrap_or_default();
+    let proto::User { name, role, expires, vms, .. } = user.unwrap_or_default();
     let expires = Some(expires).filter(|expires| *expires > 0);
     let limit = if vms.is_empty() { "all".to_owned() } else { vms.join(", ") };
     let expiry = expires.map_or_else(|| "never".to_owned(), format_time);

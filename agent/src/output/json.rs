@@ -6,6 +6,7 @@ use blixard_proto::api as proto;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::output::releases;
 use crate::output::usage::InstanceDetails;
 
 #[derive(Serialize)]
@@ -260,6 +261,10 @@ struct MeasuredVm {
     disk_iops: Option<u32>,
     /// The last backup of the volumes, in Unix milliseconds; null if there is none.
     last_backup: Option<u64>,
+    /// The release that the VM declares; null if it is not recorded, like the next field.
+    release: serde_json::Value,
+    /// The release that the instance runs; also null if it has no host.
+    running_release: serde_json::Value,
 }
 
 /// Renders instances with their resource usage as one line.
@@ -270,7 +275,11 @@ pub fn vms(instances: Vec<proto::Instance>, details: Vec<InstanceDetails>, servi
             Err(why) => (proto::MeasureReply::default(), Some(why)),
         };
         let processor_time_ms = usage.processor_ns.map(|time| time / 1_000_000);
+        let proto::VmReleases { declared, running, .. } = &details.releases;
+        let running = running.first().map_or(declared, |other| &other.release);
         MeasuredVm {
+            release: releases::json(declared.as_ref()),
+            running_release: releases::json(running.as_ref().filter(|_| !instance.node.is_empty())),
             disk_bandwidth_mib: Some(instance.disk_bandwidth_mib).filter(|limit| *limit > 0),
             disk_iops: Some(instance.disk_iops).filter(|limit| *limit > 0),
             last_backup: details.last_backup,
@@ -292,6 +301,7 @@ struct PendingManifest {
     since: u64,
     /// The changes that accepting the manifest would make, one line per instance.
     diff: Vec<String>,
+    release: serde_json::Value,
 }
 
 impl From<proto::StatusReply> for ClusterStatus {
@@ -403,7 +413,8 @@ impl From<proto::Instance> for Vm {
 
 impl From<proto::Held> for PendingManifest {
     fn from(held: proto::Held) -> Self {
-        Self { node: held.node, hash: held.hash, since: held.since, diff: held.diff }
+        let release = releases::manifest_json(held.release.as_ref());
+        Self { node: held.node, hash: held.hash, since: held.since, diff: held.diff, release }
     }
 }
 
@@ -508,20 +519,30 @@ pub fn plan(reply: proto::PlanReply) -> serde_json::Value {
 
 pub fn manifests(reply: proto::ListManifestsReply) -> String {
     let of = |head: proto::Head| {
-        let proto::Head { hash, at, from, diff } = head;
-        json!({ "hash": hash, "since": at, "from": from, "diff": diff })
+        let proto::Head { hash, at, from, diff, release } = head;
+        let release = releases::manifest_json(release.as_ref());
+        json!({ "hash": hash, "since": at, "from": from, "diff": diff, "release": release })
     };
     let heads: Vec<_> = reply.heads.into_iter().map(of).collect();
     let held: Vec<_> = reply.held.into_iter().map(PendingManifest::from).collect();
-    line_of(&json!({ "heads": heads, "held": held }))
+    let releases: Vec<_> = reply.releases.iter().map(releases::vm_json).collect();
+    line_of(&json!({ "heads": heads, "held": held, "releases": releases }))
 }
 
 pub fn tokens(tokens: Vec<proto::Token>) -> String {
     let of = |token: proto::Token| {
-        let proto::Token { id, state, node, created, expires, role } = token;
+        let proto::Token { id, state, node, created, expires, role, creator } = token;
         let node = some(node);
         let role = some(role);
-        json!({ "id": id, "state": state, "node": node, "created": created, "expires": expires, "role": role })
+        json!({
+            "id": id,
+            "state": state,
+            "node": node,
+            "created": created,
+            "expires": expires,
+            "role": role,
+            "creator": some(creator),
+        })
     };
     line_of(&json!({ "tokens": tokens.into_iter().map(of).collect::<Vec<_>>() }))
 }

@@ -10,4 +10,6 @@ pub struct InstanceDetails {
     pub usage: InstanceUsage,
     /// Unix time in milliseconds.
     pub last_backup: Option<u64>,
+    /// Lists only this instance as running another release, if it does.
+    pub releases: proto::VmReleases,
 }

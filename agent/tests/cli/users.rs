@@ -1,5 +1,6 @@
 //! Remote users: the permissions of each role, revocation and expiry.
 
+mod authors;
 mod limited;
 mod listed_hosts;
 

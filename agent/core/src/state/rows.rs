@@ -13,7 +13,8 @@ use super::events::{Event, EventKind, EventLog};
 use super::packed::Packed;
 use super::workload::vms::{RunnerKey, VmHeader};
 use super::{
-    Instance, Lease, ManifestRecord, Node, NodeLiveness, PendingManifest, Rollout, State, Table, Task, Token, Vm,
+    Instance, Lease, ManifestRecord, Node, NodeLiveness, PendingManifest, ReleaseRecord, Rollout, State, Table, Task,
+    Token, Vm,
 };
 
 /// A row to write, or to delete if `value` is `None`.
@@ -53,6 +54,7 @@ pub(super) struct Dirty {
     pub directories: BTreeSet<NodeId>,
     pub rollouts: BTreeSet<VmName>,
     pub previous_specs: BTreeSet<VmName>,
+    pub releases: BTreeSet<VmName>,
     pub last_scheduled: BTreeSet<TaskName>,
     pub saved_files: BTreeSet<InstanceId>,
     pub users: BTreeSet<UserName>,
@@ -154,6 +156,9 @@ impl State {
         for name in dirty.previous_specs {
             put(Table::Earlier, text(&name), self.previous_specs.get(&name).map(Packed::bytes));
         }
+        for name in dirty.releases {
+            put(Table::Releases, text(&name), self.releases.get(&name).map(Packed::bytes));
+        }
 
         for name in dirty.last_scheduled {
             put(Table::Occasions, text(&name), row(self.last_scheduled.get(&name)));
@@ -201,6 +206,7 @@ impl State {
             directories: self.directories.keys().copied().collect(),
             rollouts: self.rollouts.keys().cloned().collect(),
             previous_specs: self.previous_specs.keys().cloned().collect(),
+            releases: self.releases.keys().cloned().collect(),
             last_scheduled: self.last_scheduled.keys().cloned().collect(),
             saved_files: self.saved_files.keys().cloned().collect(),
             users: self.users.keys().cloned().collect(),
@@ -243,6 +249,7 @@ pub struct StateLoader {
     node_infos: Vec<(NodeId, NodeInfo)>,
     node_liveness: Vec<(NodeId, NodeLiveness)>,
     vms: Vec<(VmName, Packed<Vm>)>,
+    releases: Vec<(VmName, Packed<ReleaseRecord>)>,
     runners: Vec<(RunnerKey, VmName)>,
     instances: Vec<(InstanceId, Instance)>,
     tasks: Vec<(TaskId, Task)>,
@@ -297,6 +304,7 @@ impl StateLoader {
             Table::Directories => _ = self.state.directories.insert(node_key(key)?, format::decode_row(value)?),
             Table::Rollouts => _ = self.state.rollouts.insert(text_key(key)?, format::decode_row(value)?),
             Table::Earlier => _ = self.state.previous_specs.insert(text_key(key)?, Packed::from_row(value)?),
+            Table::Releases => self.releases.push((text_key(key)?, Packed::from_row(value)?)),
             Table::Occasions => _ = self.state.last_scheduled.insert(text_key(key)?, format::decode_row(value)?),
             Table::Files => _ = self.state.saved_files.insert(text_key(key)?, format::decode_row(value)?),
             Table::Users => _ = self.state.users.insert(text_key(key)?, format::decode_row(value)?),
@@ -326,6 +334,7 @@ impl StateLoader {
         state.nodes = self.nodes.into_iter().collect();
         state.node_liveness = self.node_liveness.into_iter().collect();
         state.vms = self.vms.into_iter().collect();
+        state.releases = self.releases.into_iter().collect();
         state.runners = self.runners.into_iter().collect();
         for key in state.runners.keys() {
             state.runners_digest.toggle(*key);

@@ -47,12 +47,14 @@ pub enum Table {
     ManifestContents,
     /// Slices of encoded manifests, keyed by their hash.
     ManifestParts,
+    /// Who has declared each VM, keyed by its name.
+    Releases,
     #[cfg(feature = "next-level")]
     Greetings,
 }
 
 impl Table {
-    pub const ALL: [Self; if cfg!(feature = "next-level") { 27 } else { 26 }] = [
+    pub const ALL: [Self; if cfg!(feature = "next-level") { 28 } else { 27 }] = [
         Self::Cluster,
         Self::Counters,
         Self::Nodes,
@@ -79,6 +81,7 @@ impl Table {
         Self::Traces,
         Self::ManifestContents,
         Self::ManifestParts,
+        Self::Releases,
         #[cfg(feature = "next-level")]
         Self::Greetings,
     ];
@@ -107,6 +110,7 @@ impl Table {
             Self::Files => Level(5),
             Self::Users | Self::Traces => Level(6),
             Self::ManifestContents | Self::ManifestParts => blixard_model::command::MANIFEST_PARTS_SINCE,
+            Self::Releases => blixard_model::author::AUTHORS_SINCE,
             #[cfg(feature = "next-level")]
             Self::Greetings => Level(13),
         }
@@ -140,6 +144,7 @@ impl Table {
             Self::Traces => "traces",
             Self::ManifestContents => "manifest_contents",
             Self::ManifestParts => "manifest_parts",
+            Self::Releases => "releases",
             #[cfg(feature = "next-level")]
             Self::Greetings => "greetings",
         }

@@ -13,7 +13,8 @@ fn log() -> Vec<Entry> {
     let add = |role: UserRole| {
         let certificate = Hash::of(role.as_str().as_bytes());
         let password = Hash::of(&[role as u8]);
-        let user = User { role, certificate, password, expires: Timestamp(9), vms: <_>::default() };
+        let user =
+            User { role, certificate, password, expires: Timestamp(9), vms: <_>::default(), creator: String::new() };
         Command::AddUser { name: role.as_str().parse().expect("a name"), user }
     };
     let action = AuditAction {

@@ -181,6 +181,7 @@ fn limit_samples() -> Vec<Entry> {
         ..VmSpec::new(vec![runner], "x86_64-linux", Hypervisor::Qemu, 1, 128)
     };
     let user = User {
+        creator: String::new(),
         role: UserRole::Operator,
         certificate: Hash::of(b"certificate"),
         password: Hash::of(b"password"),

@@ -113,7 +113,7 @@ fn no_step_is_expensive_with_as_many_vms_as_the_state_holds() {
     limits::check_manifest(&manifest).unwrap();
     let hash = manifest.hash();
     let encoded = format::encode_row(&manifest);
-    let offer = Command::OfferManifestHash { hash, from: ManifestOrigin::User(String::new()) };
+    let offer = Command::OfferManifestHash { hash, from: ManifestOrigin::User(String::new()), author: <_>::default() };
     let parts = encoded.chunks(limits::MANIFEST_PART.max);
     cluster.apply(offer.clone());
     cluster.apply(Command::ListManifestParts {

@@ -167,8 +167,14 @@ pub fn users(cluster: &mut Cluster) {
     let add = |name: &str, secret: &[u8]| {
         let certificate = Hash::of(secret);
         let password = Hash::of(secret);
-        let user =
-            User { role: UserRole::Viewer, certificate, password, expires: Timestamp(u64::MAX), vms: <_>::default() };
+        let user = User {
+            role: UserRole::Viewer,
+            certificate,
+            password,
+            expires: Timestamp(u64::MAX),
+            vms: <_>::default(),
+            creator: String::new(),
+        };
         Command::AddUser { name: parse(name), user }
     };
     cluster.refusal("user unknown", Command::RemoveUser { name: parse("ada") });

@@ -8,7 +8,7 @@ use tokio_stream::StreamExt as _;
 use tonic::Code;
 
 fn request(json: impl Into<Vec<u8>>) -> proto::ManifestRequest {
-    proto::ManifestRequest { json: json.into(), from: "a test".to_owned() }
+    proto::ManifestRequest { json: json.into(), from: "a test".to_owned(), ..<_>::default() }
 }
 
 #[tokio::test(flavor = "multi_thread")]

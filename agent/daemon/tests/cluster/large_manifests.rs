@@ -85,7 +85,10 @@ async fn a_large_manifest_is_applied_and_audited_once_while_the_leader_changes()
     let agents = start(&hosts).await;
     let json = large(6, "web");
     let mut client = agents[0].client().await;
-    let plan = client.plan(proto::ManifestRequest { json: json.clone(), from: String::new() }).await.unwrap();
+    let plan = client
+        .plan(proto::ManifestRequest { json: json.clone(), from: String::new(), ..<_>::default() })
+        .await
+        .unwrap();
     assert_eq!(plan.into_inner().planned.len(), 97);
     let before = cluster(&agents[0].wait_until_healthy().await).clone();
     let transfer = async {

@@ -72,7 +72,7 @@ async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit()
             "alpha does not support the next level"
         );
     }
-    let request = ManifestRequest { json: manifest(&[("web", "")]), from: String::new() };
+    let request = ManifestRequest { json: manifest(&[("web", "")]), from: String::new(), ..<_>::default() };
     let plan = beta.client().await.plan(request).await.unwrap().into_inner();
     assert!(plan.settings.concat().contains("first upgrade Blixard on alpha"), "{plan:?}");
     alpha.stop().await;

@@ -22,7 +22,13 @@ async fn an_oversized_field_of_a_request_is_named_and_not_quoted() {
     let reboots = proto::BeginRebootsRequest { nodes: vec!["alpha".to_owned(); 10_001], ..<_>::default() };
     for (field, result) in [
         ("vms.web.system", client.put_vm(put).await.map(drop)),
-        ("from", client.apply(proto::ManifestRequest { json: manifest(&[]), from: long() }).await.map(drop)),
+        (
+            "from",
+            client
+                .apply(proto::ManifestRequest { json: manifest(&[]), from: long(), ..<_>::default() })
+                .await
+                .map(drop),
+        ),
         ("vm", client.explain(proto::ExplainRequest { vm: long(), ..Default::default() }).await.map(drop)),
         ("node", client.accept_manifest(proto::AcceptManifestRequest { node: long() }).await.map(drop)),
         ("node", client.foresee_loss(proto::ForeseeLossRequest { node: long() }).await.map(drop)),

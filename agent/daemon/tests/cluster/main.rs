@@ -79,7 +79,7 @@ async fn wait_for_join_error(api: &Api, words: &[&str]) -> String {
 
 /// Applies a manifest through `agent`.
 async fn apply(agent: &Api, json: Vec<u8>) -> Result<proto::ApplyReply, tonic::Status> {
-    let request = proto::ManifestRequest { json, from: "a test".to_owned() };
+    let request = proto::ManifestRequest { json, from: "a test".to_owned(), ..<_>::default() };
     agent.client().await.apply(request).await.map(tonic::Response::into_inner)
 }
 

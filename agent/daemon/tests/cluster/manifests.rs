@@ -37,6 +37,44 @@ async fn a_hosts_manifest_is_applied_at_start_and_on_reload() {
     wait_for_vms(&agents[1], &["b"], 0).await;
 }
 
+/// Switches a host to a system with this revision, which declares only `vm`. Returns the revision of its record, if any.
+async fn switch_to_revision(host: &Host, agent: &Agent, vm: &str, revision: &str) -> Option<String> {
+    write_host_manifest(host, vm);
+    std::fs::write(host.manifest().with_file_name("revision"), revision).unwrap();
+    agent.send(Control::Reload).await;
+    wait_for_vms(agent, &[vm], 0).await;
+
+    let request = ListManifestsRequest { with_releases: true, ..<_>::default() };
+    let mut releases = agent.client().await.list_manifests(request).await.unwrap().into_inner().releases;
+    Some(releases.pop()?.declared?.short_revision)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_records_the_revision_of_its_system() {
+    let hosts = Host::uninitialised(["alpha"]);
+    write_host_manifest(&hosts[0], "a");
+    let [agent] = start(&hosts).await;
+    wait_for_vms(&agent, &["a"], 0).await;
+    assert_eq!(switch_to_revision(&hosts[0], &agent, "b", "v2-dirty").await.as_deref(), Some("v2-dirty"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revision_neither_delays_a_switch_during_an_upgrade_nor_raises_the_level() {
+    let mut hosts = Host::uninitialised(["alpha"]);
+    hosts[0].level_after = 3600;
+    hosts[0].traits.max_level = Level(11);
+    write_host_manifest(&hosts[0], "a");
+    let [agent] = start(&hosts).await;
+    wait_for_vms(&agent, &["a"], 0).await;
+    agent.stop().await;
+
+    hosts[0].traits.max_level = Level::NEWEST;
+    let [agent] = start(&hosts).await;
+    wait_for_vms(&agent, &["a"], 0).await;
+    assert_eq!(switch_to_revision(&hosts[0], &agent, "b", "v2").await, None);
+    assert_eq!(wait_for_vms(&agent, &["b"], 0).await.cluster.unwrap().feature_level, 11);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_previously_current_manifest_stays_pending_until_a_user_accepts_it() {
     let hosts = Host::uninitialised(["alpha"]);

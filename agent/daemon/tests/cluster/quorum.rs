@@ -61,7 +61,7 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
             .tasks,
         []
     );
-    let manifests = client.list_manifests(proto::ListManifestsRequest { freshness, rollback: None }).await.unwrap();
+    let manifests = client.list_manifests(proto::ListManifestsRequest { freshness, ..<_>::default() }).await.unwrap();
     assert_eq!(manifests.into_inner().heads, []);
     let known = client.status(proto::StatusRequest { freshness }).await.unwrap().into_inner();
     assert_eq!((known.nodes.len(), cluster(&known).confirmed), (3, false));
@@ -121,7 +121,8 @@ pub async fn leader_without_followers() -> ([Host; 3], usize, Agent, PendingAppl
     tokio::join!(first.stop(), second.stop());
     let mut client = alone.client().await;
     let change = tokio::spawn(async move {
-        let request = proto::ManifestRequest { json: manifest(&[("lonely", "")]), from: "a test".to_owned() };
+        let request =
+            proto::ManifestRequest { json: manifest(&[("lonely", "")]), from: "a test".to_owned(), ..<_>::default() };
         client.apply(request).await
     });
     wait_for("the change in the log", async || {

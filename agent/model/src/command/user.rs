@@ -18,4 +18,7 @@ pub struct User {
     /// The VMs to which the user is limited. Empty for no limit.
     #[serde(default, with = "format::since_8")]
     pub vms: BTreeSet<VmName>,
+    /// Who added the user, as in the audit event. `apply` sets it, from feature level 12 on.
+    #[serde(default, with = "format::since_12")]
+    pub creator: String,
 }

@@ -5,9 +5,11 @@ use super::{
     MANIFEST_PARTS, MESSAGE, NAME, PEM_FILE, REBOOT_HOSTS, REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS,
     TASK_COMMAND, TUNNEL_HOSTS, VMS, check_labels, check_manifest, check_vm,
 };
+use crate::author::Author;
 use crate::command::{
     Command, Downtime, Entry, ManifestOrigin, NodeInfo, ShutdownStep, TaskReport, TaskSpec, VmReport,
 };
+use crate::format;
 use crate::migration::Report;
 use crate::replication::CopyReport;
 use crate::types::{Labels, NodeId};
@@ -44,14 +46,18 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::RegisterNode { address, info, .. } => {
             ADDRESS.check("node.address", address.as_str().len()).and_then(|()| check_host(info))
         }
-        Command::AddUser { user, .. } => super::USER_VMS.check("vms", user.vms.len()),
+        Command::AddUser { user, .. } => {
+            super::USER_VMS.check("vms", user.vms.len()).and(NAME.check("creator", user.creator.len()))
+        }
         Command::OfferManifest { manifest, from: ManifestOrigin::User(from) } => {
             NAME.check("from", from.len()).and_then(|()| check_manifest(manifest))
         }
         Command::OfferManifest { manifest, .. } => check_manifest(manifest),
-        Command::RollBackManifest { from } | Command::OfferManifestHash { from: ManifestOrigin::User(from), .. } => {
-            NAME.check("from", from.len())
+        Command::RollBackManifest { from } => NAME.check("from", from.len()),
+        Command::OfferManifestHash { from: ManifestOrigin::User(from), author, .. } => {
+            NAME.check("from", from.len()).and_then(|()| check_author(author))
         }
+        Command::OfferManifestHash { author, .. } => check_author(author),
         Command::ListManifestParts { parts, .. } => MANIFEST_PARTS.check("the manifest", parts.len()),
         Command::PutManifestPart { bytes, .. } => MANIFEST_PART.check("a part of the manifest", bytes.len()),
         Command::PutVm { name, spec, .. } => check_vm(name, spec),
@@ -59,6 +65,9 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
             MESSAGE.check("the error of a migration", failure.message().map_or(0, str::len))
         }
         Command::Report { vms, tasks, .. } => check_report(vms, tasks),
+        Command::ReportHold { report, .. } => {
+            MANIFEST_PART.check("the report of a hold", format::encode_row(report).len())
+        }
         Command::ReportVolumes { directories, .. } => {
             REPORTED.check("the volume directories", directories.len())?;
             directories.iter().try_for_each(|found| MESSAGE.check("the name of a volume directory", found.name.len()))
@@ -134,9 +143,14 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::StepShutdown { .. }
         | Command::DecideFloating { .. }
         | Command::DecideScheduling { .. }
-        | Command::OfferManifestHash { .. }
         | Command::RecordAction => Ok(()),
     }
+}
+
+fn check_author(Author { person, revision, vms }: &Author) -> Result<(), Excess> {
+    super::AUTHOR.check("the person", person.chars().count())?;
+    super::AUTHOR.check("the revision", revision.as_ref().map_or(0, |revision| revision.id.chars().count()))?;
+    super::AUTHOR_VMS.check("the VMs of the revision", vms.len())
 }
 
 fn check_report(vms: &[VmReport], tasks: &[TaskReport]) -> Result<(), Excess> {

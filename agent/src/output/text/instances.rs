@@ -8,6 +8,7 @@ use blixard_sys::amounts::count;
 use blixard_sys::duration::age;
 
 use super::{Style, or_dash};
+use crate::output::releases;
 use crate::output::table::{Cell, Colour, Table};
 use crate::output::usage::InstanceDetails;
 use crate::output::volumes::standby;
@@ -61,6 +62,14 @@ pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], own: &[proto::
 
         let cpus = count(instance.vcpus as usize, "CPU");
         field("runner", &instance.runner);
+        let declared = releases::describe(details.releases.declared.as_ref());
+        match details.releases.running.first() {
+            Some(other) => {
+                field("declared", &declared);
+                field("running", &releases::describe(other.release.as_ref()));
+            }
+            None => field("release", &declared),
+        }
         field("reserved", &format!("{cpus}, {} MiB memory, {} MiB disk", instance.memory_mib, instance.disk_mib));
         if let Some(usage) = &details.usage {
             field("usage", &usage_summary(usage));

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use blixard_proto::api as proto;
 
 use super::Style;
+use crate::output::releases;
 use crate::output::table::{Cell, Colour, render};
 use crate::output::width;
 use crate::output::wrap::fold;
@@ -52,25 +53,31 @@ pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
             } else {
                 Cell::new("previous", Colour::Faint)
             };
+            let [revision, person] = releases::cells(head.release.as_ref());
             vec![
                 short(&head.hash).into(),
                 state,
                 style.since(head.at).into(),
                 head.from.as_str().into(),
                 head.diff.len().to_string().into(),
+                revision,
+                person,
             ]
         })
         .chain(reply.held.iter().map(|held| {
+            let [revision, person] = releases::cells(held.release.as_ref());
             vec![
                 short(&held.hash).into(),
                 Cell::new("pending", Colour::Waiting),
                 style.since(held.since).into(),
                 held.node.as_str().into(),
                 held.diff.len().to_string().into(),
+                revision,
+                person,
             ]
         }))
         .collect();
-    let mut text = render(&["MANIFEST", "STATE", "AGE", "FROM", "CHANGES"], &rows, style.coloured);
+    let mut text = render(&["MANIFEST", "STATE", "AGE", "FROM", "CHANGES", "REVISION", "BY"], &rows, style.coloured);
     for held in &reply.held {
         let _ = writeln!(text, "\n{} declares {}; accepting it would change:", held.node, short(&held.hash));
         for line in &held.diff {

@@ -23,8 +23,9 @@ pub fn tokens(reply: &proto::ListTokensReply, style: Style) -> String {
             until.into(),
             or_dash(&token.role).into(),
             or_dash(&token.node).into(),
+            or_dash(&token.creator).into(),
         ]
     };
     let rows: Vec<Vec<Cell>> = reply.tokens.iter().map(row).collect();
-    render(&["TOKEN", "STATE", "AGE", "EXPIRES IN", "ROLE", "HOST"], &rows, style.coloured)
+    render(&["TOKEN", "STATE", "AGE", "EXPIRES IN", "ROLE", "HOST", "CREATED BY"], &rows, style.coloured)
 }

@@ -139,7 +139,7 @@ async fn a_limited_user_operates_only_their_own_vms() {
     })
     .await;
 
-    assert_eq!(row(&alpha.run_local("user ls"), "ann").last_chunk(), Some(&["app,", "web"]));
+    assert!(row(&alpha.run_local("user ls"), "ann").join(" ").contains(" app, web "));
     let listed: Value = serde_json::from_str(&alpha.run_local("user ls --json")).unwrap();
     let expires = &listed["users"][0]["expires"];
     let own: Value = serde_json::from_str(&alpha.run_as(&ann, "whoami --json").1).unwrap();

@@ -4,6 +4,7 @@
 //! several racing hosts succeeds, and a refused host does not consume the token.
 
 use blixard_model::command::{NewNode, Reply};
+use blixard_model::format;
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{ClusterEpoch, Hash, NodeId, NodeRole, Timestamp, TokenId};
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,9 @@ pub struct Token {
     pub used: TokenUse,
     /// The role of the joining host, which overrides its configuration.
     pub role: Option<NodeRole>,
+    /// Who created the token, as in the audit event. Empty below feature level 12.
+    #[serde(default, with = "format::since_12")]
+    pub creator: String,
 }
 
 /// Whether a token has been used or revoked.
@@ -44,6 +48,7 @@ impl State {
         secret: Hash,
         ttl_ms: u64,
         role: Option<NodeRole>,
+        creator: &str,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
@@ -56,7 +61,8 @@ impl State {
         self.prune_tokens(at)?;
 
         let expires = Timestamp(at.0.saturating_add(ttl_ms));
-        self.tokens.insert(id, Token { secret, created_at: at, expires, used: TokenUse::Unused, role });
+        let creator = creator.to_owned();
+        self.tokens.insert(id, Token { secret, created_at: at, expires, used: TokenUse::Unused, role, creator });
         self.dirty.tokens.insert(id);
         Ok(Reply::Token { expires })
     }

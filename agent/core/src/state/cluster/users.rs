@@ -32,7 +32,7 @@ impl State {
         })
     }
 
-    pub(in crate::state) fn add_user(&mut self, name: &UserName, user: &User) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn add_user(&mut self, name: &UserName, user: &User, creator: &str) -> Result<Reply, Refusal> {
         if self.users.contains_key(name) {
             return Err(Refusal::UserExists { user: name.clone() });
         }
@@ -43,7 +43,7 @@ impl State {
         if let Some((other, _)) = credentials.into_iter().find_map(|credential| self.user_by_credential(credential)) {
             return Err(Refusal::CredentialInUse { user: other.clone() });
         }
-        self.users.insert(name.clone(), user.clone());
+        self.users.insert(name.clone(), User { creator: creator.to_owned(), ..user.clone() });
         self.dirty.users.insert(name.clone());
         Ok(Reply::Done)
     }
@@ -68,7 +68,14 @@ mod tests {
     fn user(secret: &str) -> User {
         let certificate = Hash::of(secret.as_bytes());
         let password = Hash::of(format!("{secret}!").as_bytes());
-        User { role: UserRole::Viewer, certificate, password, expires: Timestamp(9), vms: <_>::default() }
+        User {
+            role: UserRole::Viewer,
+            certificate,
+            password,
+            expires: Timestamp(9),
+            vms: <_>::default(),
+            creator: String::new(),
+        }
     }
 
     fn add(fixture: &mut Fixture, name: &str, secret: &str) -> Reply {
@@ -101,7 +108,7 @@ mod tests {
     #[test]
     fn users_have_a_limit() {
         let mut state = State::default();
-        let mut add = |name: String| state.add_user(&name.parse().unwrap(), &user(&name)).is_ok();
+        let mut add = |name: String| state.add_user(&name.parse().unwrap(), &user(&name), "").is_ok();
         assert!((0..MAX_USERS).all(|number| add(format!("u{number}"))));
         assert!(!add("more".to_owned()));
     }

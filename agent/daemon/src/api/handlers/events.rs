@@ -122,6 +122,7 @@ fn page(state: &State, after: u64, filter: &EventFilter) -> Result<proto::Events
                 reason: Redaction { scope: &filter.scope, state }.reason_of(&event),
                 vm: event.vm().map_or_default(ToString::to_string),
                 person: event.user().unwrap_or_default().to_owned(),
+                release: event.author().and_then(|author| crate::api::view::releases::of_manifest(author, event.at)),
             });
         }
     }

@@ -1,6 +1,7 @@
 //! Applies and lists manifests, and selects a pending manifest to accept.
 
 use blixard_core::state::State;
+use blixard_model::author::{Author, Revision};
 use blixard_model::command::{Command, CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
 use blixard_model::limits;
 use blixard_model::manifest::Manifest;
@@ -8,20 +9,24 @@ use blixard_model::types::{Hash, NodeId, NodeName};
 use blixard_proto::api as proto;
 use tonic::{Response, Status};
 
-use crate::api::view::manifests;
+use crate::api::view::{manifests, releases};
 use crate::api::{Service, check_size, in_background, parse, to_status};
 use crate::manifest_upload::{EncodedManifest, Submission, UploadError};
 
 /// A user's manifest file up to this size takes one log entry, which is faster than an upload.
 const MAX_INLINE_BYTES: usize = 1 << 20;
+/// With more instances, listing their releases takes too long for a read of the state.
+const MAX_READ_RELEASES: usize = 2000;
 
 impl Service {
     pub(crate) async fn apply_manifest(
         &self,
-        proto::ManifestRequest { json, from }: proto::ManifestRequest,
+        proto::ManifestRequest { json, from, revision }: proto::ManifestRequest,
     ) -> Result<Response<proto::ApplyReply>, Status> {
         let from = ManifestOrigin::User(from);
-        if json.len() <= MAX_INLINE_BYTES {
+        let author = Author { revision: Revision::parse(&revision), ..Author::default() };
+        // An inline offer has no revision.
+        if json.len() <= MAX_INLINE_BYTES && author.revision.is_none() {
             return self.change_manifest(Command::OfferManifest { manifest: parse_manifest(&json)?, from }).await;
         }
         let manifest = in_background(move || Ok(EncodedManifest::new(&parse_manifest(&json)?))).await?;
@@ -32,7 +37,7 @@ impl Service {
         let handle = self.handle()?;
         let mut submission = Submission::new(&handle, &manifest);
         loop {
-            let response = self.propose(submission.offer(from.clone())).await?;
+            let response = self.propose(submission.offer(from.clone(), &author)).await?;
             if submission.is_final(&response.reply).await.map_err(|error| upload_status(&error))? {
                 return apply_reply(response);
             }
@@ -52,14 +57,15 @@ impl Service {
 
         let small = self.read(|state, _| {
             let is_rollback = query.as_ref().is_some_and(|(_, hash)| state.is_earlier_manifest(*hash));
-            let needs_copy = is_rollback || manifests::has_large_pending(state);
-            (!needs_copy).then(|| list_manifests(state, query.as_ref()))
+            let has_many_releases = request.with_releases && state.instances().len() > MAX_READ_RELEASES;
+            let needs_copy = is_rollback || has_many_releases || manifests::has_large_pending(state);
+            (!needs_copy).then(|| list_manifests(state, &request, query.as_ref()))
         })?;
         if let Some(reply) = small {
             return Ok(reply);
         }
         let copy = self.handle()?.copy_state().await.map_err(|error| to_status(&error))?;
-        in_background(move || Ok(list_manifests(&copy.0, query.as_ref()))).await
+        in_background(move || Ok(list_manifests(&copy.0, &request, query.as_ref()))).await
     }
 
     /// Returns node `name` if it has a pending manifest. An empty name selects the only node that has one.
@@ -91,11 +97,16 @@ fn parse_rollback_query(query: &proto::RollbackQuery) -> Result<(NodeName, Hash)
     Ok((parse(&query.host)?, parse(&query.hash)?))
 }
 
-fn list_manifests(state: &State, rollback: Option<&(NodeName, Hash)>) -> proto::ListManifestsReply {
+fn list_manifests(
+    state: &State,
+    request: &proto::ListManifestsRequest,
+    rollback: Option<&(NodeName, Hash)>,
+) -> proto::ListManifestsReply {
     proto::ListManifestsReply {
         heads: manifests::history(state),
         held: manifests::compare_pending(state),
         rollback: rollback.map(|(host, hash)| manifests::rollback_plan(state, host, *hash)),
+        releases: if request.with_releases { releases::of_all_vms(state) } else { Vec::new() },
     }
 }
 

@@ -12,12 +12,19 @@ use crate::api::{Caller, Service, check_size, parse};
 
 impl Service {
     pub(crate) async fn create_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
-        let proto::User { name, role, expires, vms } = request.limited_user.or(request.user).unwrap_or_default();
+        let proto::User { name, role, expires, vms, .. } = request.limited_user.or(request.user).unwrap_or_default();
         check_size(limits::USER_VMS, "vms", vms.len())?;
         let vms = vms.iter().map(|vm| parse(vm)).collect::<Result<_, _>>()?;
         let certificate = parse(&request.certificate)?;
         let password = parse(&request.password)?;
-        let user = User { role: parse(&role)?, certificate, password, expires: Timestamp(expires), vms };
+        let user = User {
+            role: parse(&role)?,
+            certificate,
+            password,
+            expires: Timestamp(expires),
+            vms,
+            creator: String::new(),
+        };
         if user.role == UserRole::Admin && !user.vms.is_empty() {
             return Err(Status::invalid_argument(
                 "an admin cannot be limited to VMs, because an admin can add users and declare VMs; hint: choose the \
@@ -54,6 +61,7 @@ impl Service {
                 role: caller.role.to_string(),
                 expires: stored.map_or(0, |user| user.expires.0),
                 vms: caller.scope.names(),
+                creator: stored.map_or_default(|user| user.creator.clone()),
                 name: caller.person,
             };
             proto::WhoAmIReply { user: Some(user), host: state.name_of(raft_status.node) }
@@ -88,5 +96,11 @@ impl Service {
 
 fn user_view(name: &UserName, user: &User) -> proto::User {
     let vms = user.vms.iter().map(ToString::to_string).collect();
-    proto::User { name: name.to_string(), role: user.role.to_string(), expires: user.expires.0, vms }
+    proto::User {
+        name: name.to_string(),
+        role: user.role.to_string(),
+        expires: user.expires.0,
+        vms,
+        creator: user.creator.clone(),
+    }
 }

@@ -87,7 +87,7 @@ impl Caller {
     }
 }
 
-fn account_name(passwd: &str, uid: u32) -> Option<String> {
+pub(crate) fn account_name(passwd: &str, uid: u32) -> Option<String> {
     let line = passwd.lines().find(|line| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(uid)))?;
     line.split(':').next().filter(|name| is_plain(name)).map(str::to_owned)
 }

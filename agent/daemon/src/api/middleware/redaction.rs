@@ -87,6 +87,7 @@ impl Redaction<'_> {
                 rehearsal,
                 exposures,
                 readiness,
+                releases: _,
             } = explained;
             if let Some(instance) = instance {
                 self.instance(instance);

@@ -9,6 +9,8 @@ use blixard_model::types::{Hash, NodeId, NodeName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
+use super::releases;
+
 /// With more instances or a larger encoded manifest, a comparison takes too long for a read of the state.
 const MAX_READ_INSTANCES: usize = 20_000;
 const MAX_READ_BYTES: usize = 2 << 20;
@@ -24,6 +26,7 @@ pub fn history(state: &State) -> Vec<proto::Head> {
         at: record.at.0,
         from: state.describe_origin(&record.from),
         diff: record.diff_lines(),
+        release: releases::of_manifest(&record.author, record.at),
     });
     heads.collect()
 }
@@ -154,7 +157,8 @@ fn list(state: &State, diff: impl Fn(&StoredManifest) -> Vec<String>) -> Vec<pro
     let held = state.pending_manifests().iter().map(|(node, pending)| {
         let hash = pending.manifest.hash();
         let diff = diffs.entry(hash).or_insert_with(|| diff(&pending.manifest)).clone();
-        proto::Held { node: state.name_of(*node), hash: hash.to_string(), since: pending.since.0, diff }
+        let release = releases::of_manifest(&pending.author, pending.since);
+        proto::Held { node: state.name_of(*node), hash: hash.to_string(), since: pending.since.0, diff, release }
     });
     held.collect()
 }
