@@ -37,7 +37,7 @@ def store_manifest(host: Host, manifest: Table) -> str:
 
 
 def keep(host: Host, paths: list[str]) -> None:
-    """Adds GC roots, which last until an amendment no longer has these paths."""
+    """Adds GC roots, which last until no amendment has these paths."""
     host.run("add GC roots", script_file("declared.sh", "keep", *paths))
 
 
@@ -47,10 +47,10 @@ def declare(host: Host, manifest: str) -> None:
 
 
 def forget_superseded(host: Host, system_manifest: str) -> None:
-    """Keeps a host that returns to an earlier manifest from declaring the amendment that it once had."""
+    """Keeps a new system with an earlier manifest from declaring the amendment that an older generation has."""
     host.run("remove an old amendment", script_file("declared.sh", "forget", system_manifest))
 
 
 def undo(host: Host) -> None:
-    """Removes the amendments, and makes the host offer the manifest of its system."""
+    """Makes the host offer the manifest of its system. Amendments of other manifests remain, for a rollback."""
     host.run("offer its manifest", script_file("declared.sh", "undo"))

@@ -10,6 +10,20 @@ shift
 # An amendment is named after the manifest that it amends, so it does not apply to a system with another one.
 amendment_of() { echo "$directory/$(sha256sum < "$1" | cut -d ' ' -f 1).json"; }
 
+# Removes an amendment, and the agent's record of its last generation.
+remove() { rm -f "$1" "${1%.json}.generation"; }
+
+# Removes the GC roots that no amendment needs. Those of earlier generations count too, because a rollback returns to them.
+# The agent keeps a replaced runner for as long as it needs that.
+remove_unused_roots() {
+  for link in "$directory"/*; do
+    case $link in
+      *.json | *.generation) ;;
+      *) grep -qsF "\"$(readlink "$link")\"" "$directory"/*.json || rm -f "$link" ;;
+    esac
+  done
+}
+
 case $action in
   path)
     system=${1:-$system}
@@ -32,17 +46,19 @@ case $action in
     ln -sfn "$1" "$directory/new"
     mv -T "$directory/new" "$amendment"
     sync "$directory"
-    # The agent keeps a replaced runner for as long as it needs that.
-    for link in "$directory"/*; do
-      [ "$link" = "$amendment" ] || grep -qF "\"$(readlink "$link")\"" "$1" || rm "$link"
-    done
+    remove_unused_roots
     systemctl try-reload-or-restart blixard.service
     ;;
   forget)
-    if [ -e "$1" ] && ! cmp -s "$1" "$system"; then rm -f "$(amendment_of "$1")"; fi
+    if [ -e "$1" ] && ! cmp -s "$1" "$system"; then remove "$(amendment_of "$1")"; fi
     ;;
   undo)
-    if [ -e "$directory" ]; then rm -r "$directory" && sync "${directory%/*}"; fi
+    if [ -e "$directory" ]; then
+      [ ! -e "$system" ] || remove "$(amendment_of "$system")"
+      sync "$directory"
+      remove_unused_roots
+      [ -n "$(ls "$directory")" ] || rmdir "$directory"
+    fi
     systemctl try-reload-or-restart blixard.service
     ;;
 esac

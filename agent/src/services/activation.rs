@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_daemon::amendment::Amendments;
+use blixard_daemon::author_note::{AuthorNote, switching_person};
 use blixard_daemon::config::Config;
+use blixard_model::untrusted;
 use blixard_proto::api as proto;
 use clap::Args;
 
@@ -16,7 +18,7 @@ use crate::manifest_file::read_manifest;
 
 /// Maximum time by which each check may delay activation.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-const BOOT_DEFAULT_MANIFEST: &str = "/nix/var/nix/profiles/system/etc/blixard/manifest.json";
+const SYSTEM_PROFILE: &str = "/nix/var/nix/profiles/system";
 
 #[derive(Args, Debug)]
 pub struct ActivationArgs {
@@ -34,6 +36,11 @@ pub async fn run(args: &ActivationArgs) -> CliResult {
     {
         eprintln!("blixard: {warning}");
     }
+    if let Some(manifest) = &config.manifest
+        && let Err(error) = record_switch(&manifest.path)
+    {
+        eprintln!("blixard: cannot record who has switched this host: {error}");
+    }
     if let Ok(Some(warning)) = tokio::time::timeout(CHECK_TIMEOUT, pending_warning(&config)).await {
         eprintln!("blixard: {warning}");
     } else if let Ok(Some(warnings)) = tokio::time::timeout(CHECK_TIMEOUT, plan_warnings(&config)).await {
@@ -44,25 +51,35 @@ pub async fn run(args: &ActivationArgs) -> CliResult {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Notes who has started this switch, unless the host is booting.
+fn record_switch(system_manifest: &Path) -> std::io::Result<()> {
+    if std::env::var_os("NIXOS_ACTION").is_none() {
+        return Ok(());
+    }
+    let declared = Amendments::of_host().declared(system_manifest);
+    AuthorNote::of_host().record_switch(system_manifest, &declared, switching_person())
+}
+
 async fn plan_warnings(config: &Config) -> Option<Vec<String>> {
     let (json, manifest) = read_manifest(&Amendments::of_host().declared(&config.manifest.as_ref()?.path)).ok()?;
     let mut client = connect(&config.node.run_dir.join("api.sock")).await.ok()?;
-    Some(request_plan(&mut client, json, manifest).await.ok()?.warnings)
+    let proto::PlanReply { mut warnings, unused_directories, .. } = request_plan(&mut client, json, manifest).await.ok()?;
+    warnings.extend(unused_directories.iter().map(|directory| untrusted::escape(&directory.line())));
+    Some(warnings)
 }
 
-/// Removes an amendment that the new system has superseded. Returns a warning about one that remains.
+/// Removes the amendments that no generation needs. Returns a warning if one applies to the new system.
 fn settle_amendment(system_manifest: &Path) -> Option<String> {
-    // After `nixos-rebuild test`, a reboot returns to the boot default, which still needs its amendment.
     let amendments = Amendments::of_host();
-    if let Err(error) = amendments.remove_unless_used(&[system_manifest, Path::new(BOOT_DEFAULT_MANIFEST)]) {
-        return Some(format!("cannot remove {}: {error}", amendments.0.display()));
+    if let Err(error) = amendments.settle(system_manifest, Path::new(SYSTEM_PROFILE)) {
+        return Some(format!("cannot update {}: {error}", amendments.0.display()));
     }
 
     // A boot has no action, and nobody expects it to change the VMs.
     std::env::var_os("NIXOS_ACTION")?;
     amendments.find(system_manifest)?;
     let warning = "the changes of `deploy --vm` stay in effect, because this system declares the same VMs as before \
-                   them; to undo them, run `nix run .#deploy`";
+                   them; `blixard manifest ls` shows who has deployed them";
     Some(warning.to_owned())
 }
 

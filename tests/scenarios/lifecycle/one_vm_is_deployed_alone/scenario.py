@@ -7,9 +7,10 @@ from install import TESTS
 from workstation import Workstation
 
 # It runs about thirty deployments.
-time_limit(600)
+time_limit(720)
 hosts = [alpha, beta, gamma]
 AMENDMENTS = "/nix/var/nix/gcroots/blixard-amended"
+PROFILE = "/nix/var/nix/profiles/system"
 KILLED = -9
 workstation = Workstation(scratch / "home", hosts)
 shutil.copy(TESTS / "scenarios/lifecycle/one_vm_is_deployed_alone/stand-in.nix", workstation.flake / "flake.nix")
@@ -97,13 +98,13 @@ with subtest("a garbage collection, a failover, reboots and an agent's restart k
     expect(web, db=[1])
 
 with subtest("a switch to the same system warns, and a full deployment of the same VMs restarts none"):
-    said = alpha.succeed("/nix/var/nix/profiles/system/bin/switch-to-configuration switch 2>&1")
+    said = alpha.succeed(f"{PROFILE}/bin/switch-to-configuration switch 2>&1")
     assert "`deploy --vm` stay in effect" in said, said
     edit(web=2, db=1)
     deploy()
     expect(web, db=[1])
     for host in hosts:
-        host.fail(f"test -e {AMENDMENTS}")
+        host.fail(f"test -e {AMENDMENTS}/$(sha256sum < /etc/blixard/manifest.json | cut -d ' ' -f 1).json")
 
 with subtest("a change that hosts depend on is refused by name"):
     edit(web=3, db=1, mail={"edition": 1, "summary": {"needs": []}})
@@ -130,14 +131,19 @@ with subtest("a full deployment of the earlier source undoes the changes, even i
     deploy()
     web.append(2)
     expect(web, db=[1, 2, 1])
+    for host in hosts:
+        host.fail(f"ls {AMENDMENTS} | grep microvm-qemu-db")
 
-with subtest("a host that was skipped must get the change that it has missed"):
+with subtest("a host that was skipped gets the runner that it has missed, whatever the flake declares"):
     edit(web=4, db=3)
     (skipped, *_) = [host for host in hosts if not is_active(host, "db-0")]
     deploy("--vm", "db", "--skip", skipped.name)
-    assert "add `--vm db`" in deploy("--vm", "web", code=1)
-    said = deploy("--vm", "web", "--vm", "db")
+    edit(web=4, db=9)
+    said = deploy("--vm", "web")
+    assert f"{skipped.name}: copying the runners of db from" in said, said
     assert "changes in web" in said and "changes in db" not in said, said
+    skipped.succeed("grep -qs 'started db 3' /nix/store/*-microvm-qemu-db/bin/microvm-run")
+    edit(web=4, db=3)
     web.append(4)
     expect(web, db=[1, 2, 1, 3])
 
@@ -146,7 +152,8 @@ with subtest("a manifest that no host has is not amended, and a full deployment 
     web.append(2)
     wait_for("the rollback", lambda: starts("web"), lambda seen: seen == web)
     assert "none of these hosts has" in deploy("--vm", "db", code=1)
-    assert "server: 1.2 → 1.4" in deploy()
+    said = deploy()
+    assert "server: 1.2 → 1.4" in said and re.search("web was rolled back.*the same packages and units again", said), said
     # This time, neither the hosts' systems nor an amendment change.
     alpha.succeed("blixard manifest rollback --yes")
     web += [4, 2]
@@ -163,6 +170,19 @@ with subtest("an amendment does not return with the manifest that it has amended
     edit(web=4, db=3)
     deploy()
     expect([*web, 5, 6, 4], db=[1, 2, 1, 3])
+
+with subtest("a rollback of the hosts undoes the last full deployment, and not the --vm before it"):
+    edit(web=4, db=4)
+    deploy("--vm", "db")
+    edit(web=7, db=5)
+    deploy()
+    for host in hosts:
+        host.succeed("nix-store --gc")
+    for host in hosts:
+        said = host.succeed(f"nix-env --profile {PROFILE} --rollback", f"{PROFILE}/bin/switch-to-configuration switch 2>&1")
+        assert "`deploy --vm` stay in effect" in said, said
+    expect([*web, 5, 6, 4, 7, 4], db=[1, 2, 1, 3, 4, 5, 4])
+    assert "warning: db was rolled back" in deploy("--vm", "db", "--dry-run")
 
 with subtest("the name of a VM leads to the restore of its volumes, even if a file has that name too"):
     said = alpha.fail("cd /root; blixard backup db; blixard restore db 2>&1")
