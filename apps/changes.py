@@ -25,6 +25,12 @@ def planned_instances(host: Host, manifest: str, status: Table) -> list[Table]:
     return [instance for instance in status.get("vms", []) if instance["instance"] in planned]
 
 
+def changed_entries(current: Table | None, new: Table) -> Table:
+    """Returns the VMs that get another entry. The plan also lists those that stay rolled back, or keep waiting."""
+    before = current["vms"] if current else {}
+    return {name: entry for name, entry in new.get("vms", {}).items() if entry != before.get(name)}
+
+
 def show_changes(hosts: list[Host], instances: list[Table], vms: Table, history: History, checkout: Checkout) -> None:
     """Prints the changes of each of these VMs, from the runner that an instance has now to its declared one."""
     updates = {}

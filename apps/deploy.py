@@ -16,7 +16,7 @@ import shlex
 from pathlib import Path
 
 import declared
-from changes import planned_instances, show_changes
+from changes import changed_entries, planned_instances, show_changes
 from checkout import COMMIT_ID
 from evaluation import Flake, build_systems
 from facts import Table, is_of_another_machine
@@ -118,14 +118,14 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
     warn_of_unlisted(status, {host.name for host in hosts} | set(arguments.skip))
     manifests = {host: system + declared.MANIFEST for host, system in systems.items()}
     new = declared.read_json(member, manifests[member]) or {}
-    vms = new.get("vms", {})
     history = read_history(member, status)
     current = read_current(hosts, history)
+    changed = changed_entries(current, new)
 
     removed = show_plan(member, manifests[member], status)
     instances = planned_instances(member, manifests[member], status)
-    show_changes(hosts, instances, vms, history, flake.checkout)
-    repeated = show_ended_rollbacks(hosts, rolled_back(member, status, history, current), instances, vms)
+    show_changes(hosts, instances, changed, history, flake.checkout)
+    repeated = show_ended_rollbacks(hosts, rolled_back(member, status, history, current), instances, changed)
     unused = show_unused_directories(manifests, status) if status.get("nodes") else []
 
     # Systems without a manifest change no VM.

@@ -11,7 +11,7 @@ import sys
 
 import declared
 from amendment import FULL_DEPLOYMENT, NeedsFullDeployment, amend, runners_of
-from changes import planned_instances, show_changes
+from changes import changed_entries, planned_instances, show_changes
 from declared import MANIFEST, read_json
 from evaluation import Flake, build_parts, without_contexts
 from facts import Table
@@ -49,16 +49,17 @@ def deploy_vms(hosts: list[Host], flake: Flake, locks: Locks, arguments: argpars
     refuse_overwrites(replaced, flake.checkout, arguments.overwrite)
 
     amended = {name: vm for name, vm in new["vms"].items() if vm != system_manifest["vms"].get(name)}
-    changed = {name: new["vms"][name] for name in names}
+    named = {name: new["vms"][name] for name in names}
     manifests = {}
     for host in hosts:
-        manifests[host] = stage(host, new, amended | changed, built, is_dry_run=arguments.dry_run)
+        manifests[host] = stage(host, new, amended | named, built, is_dry_run=arguments.dry_run)
         copy_missed_runners(host, hosts, {name: vm for name, vm in amended.items() if name not in names}, history)
 
     # Only a host with the new runners can tell whether a guest must restart.
-    planner = max([member, *hosts], key=lambda host: len(runnable(host, changed)))
+    planner = max([member, *hosts], key=lambda host: len(runnable(host, named)))
     require_valid(planner, manifests[planner])
     show_plan(planner, manifests[planner], status)
+    changed = changed_entries(old, new)
     instances = planned_instances(planner, manifests[planner], status)
     show_changes(hosts, instances, changed, history, flake.checkout)
     repeated = show_ended_rollbacks(hosts, rolled_back(member, status, history, old), instances, changed)
