@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use blixard_model::author::{AUTHORS_SINCE, Author, Revision, bounded};
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, Entry, InstancePhase};
 use blixard_model::format;
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{Hash, InstanceId, StorePath, Timestamp, VmName};
@@ -233,10 +233,15 @@ impl State {
     }
 }
 
-/// Returns the runner of the guest. Until its host has applied the placement, that is still an earlier one.
+/// Returns the runner of the guest. One that is starting counts as the new guest, which may never become ready.
 fn running_runner(placement: &Placement) -> &StorePath {
+    // A full disk pauses a guest and postpones its update. Unlike a user's pause, it has a message.
+    let is_postponed = placement.phase == InstancePhase::Paused && !placement.message.is_empty();
     // After a live update, the first replaced runner is only that of the hypervisor.
-    placement.replaced_runners.first().filter(|_| !placement.in_place).unwrap_or(&placement.unit.runner)
+    match placement.replaced_runners.first() {
+        Some(replaced) if is_postponed && !placement.in_place => replaced,
+        _ => &placement.unit.runner,
+    }
 }
 
 /// Returns whether the guest runs from its runner in `spec`, or from an equivalent one.

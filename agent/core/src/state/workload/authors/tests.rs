@@ -1,4 +1,4 @@
-use blixard_model::command::{InstancePhase, ManifestOrigin, ManifestReply, Reply};
+use blixard_model::command::{ManifestOrigin, ManifestReply, Reply};
 use blixard_model::manifest::{AdoptionPolicy, Manifest, UpdatePolicy};
 use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Level, NodeId};
@@ -120,8 +120,6 @@ fn each_replica_has_its_own_release_during_an_update_and_after_a_rollback() {
     let mut fixture = running(web(1));
     deploy(&mut fixture, web(2), "b");
     fixture.settle();
-    assert_eq!(runs(&fixture), ["a", "a"], "the host has yet to apply the new placement");
-    fixture.report("web-0", InstancePhase::Running);
     assert_eq!(runs(&fixture), ["b", "a"]);
     finish_rollout(&mut fixture);
     assert_eq!(runs(&fixture), ["b", "b"]);
@@ -139,6 +137,21 @@ fn an_automatic_rollback_shows_the_release_that_it_has_returned_to() {
     fixture.report_exits("web-0", 3);
     assert_eq!(runs(&fixture), ["b", "a"]);
     finish_rollout(&mut fixture);
+    assert_eq!(runs(&fixture), ["a", "a"]);
+}
+
+#[test]
+fn a_guest_whose_update_waits_for_disk_space_keeps_its_release() {
+    let mut fixture = running(web(1));
+    deploy(&mut fixture, web(2), "b");
+    fixture.settle();
+    fixture.report("web-0", InstancePhase::Paused);
+
+    let Some(Entry { command: Command::Report { node, mut vms, tasks }, .. }) = fixture.log.last().cloned() else {
+        panic!("the last entry is the report");
+    };
+    vms[0].message = "the disk is full".to_owned();
+    fixture.propose(Command::Report { node, vms, tasks });
     assert_eq!(runs(&fixture), ["a", "a"]);
 }
 
