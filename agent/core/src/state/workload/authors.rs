@@ -10,8 +10,9 @@
 use std::collections::BTreeSet;
 
 use blixard_model::author::{AUTHORS_SINCE, Author, Revision, bounded};
-use blixard_model::command::{Command, Entry, InstancePhase};
+use blixard_model::command::{Command, Entry};
 use blixard_model::format;
+use blixard_model::health::Health;
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{Hash, InstanceId, StorePath, Timestamp, VmName};
 use serde::{Deserialize, Serialize};
@@ -235,8 +236,8 @@ impl State {
 
 /// Returns the runner of the guest. One that is starting counts as the new guest, which may never become ready.
 fn running_runner(placement: &Placement) -> &StorePath {
-    // A full disk pauses a guest and postpones its update. Unlike a user's pause, it has a message.
-    let is_postponed = placement.phase == InstancePhase::Paused && !placement.message.is_empty();
+    // A full disk pauses a guest and postpones its update.
+    let is_postponed = placement.health() == Health::WaitingForDisk;
     // After a live update, the first replaced runner is only that of the hypervisor.
     match placement.replaced_runners.first() {
         Some(replaced) if is_postponed && !placement.in_place => replaced,
