@@ -4,6 +4,7 @@
 //!   vms/db-0/data.img             the current volumes of db-0
 //!   vms/db-0.given-up-1/data.img  volumes that were set aside, which only an operator deletes
 //!   vms/.volumes/db-0.json        the note: the generation that created them, their ids and their backups
+//!   vms/.volumes/db-0.spare       the note's list of volumes again, for when the note is damaged
 //!   vms/.gathered-db-0/           new volumes that are being restored or adopted
 //!   vms/.adopted/db               the name in the cluster of a VM that was adopted from microvm.nix
 //!   vms/.standby/db-0/            the copy of volumes whose primary is another host
@@ -19,7 +20,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use blixard_model::command::VolumeDirectory;
-use blixard_model::types::{InstanceId, Timestamp};
+use blixard_model::types::{InstanceId, StorePath, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub mod backup_history;
@@ -37,10 +38,12 @@ pub mod note;
 pub mod orderly_stop;
 pub mod progress;
 pub mod resize;
+pub mod runner_history;
 pub mod set_aside;
 pub mod staging;
 mod standby;
 mod start_check;
+mod truncation;
 pub mod watch;
 
 use crate::files::names_in;
@@ -74,6 +77,10 @@ pub enum VolumesError {
         word(new), word(old), start_check::rename_hint(path, old, new, *may_start_empty)
     )]
     Renamed { instance: String, old: String, new: String, path: PathBuf, may_start_empty: bool },
+    #[error(
+        "cannot start {runner} on the data of {instance}: a later release has used that data\nhint: see `blixard status`"
+    )]
+    EarlierRunner { instance: InstanceId, runner: StorePath },
     #[error("cannot scan for volumes in {}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("cannot write {}\nhint: check free space, and that you are running as root", path.display())]

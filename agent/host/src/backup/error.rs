@@ -27,7 +27,7 @@ pub const REPAIR_HINT: &str = "run `restic-blixard check --read-data`, any `rest
 pub enum OperationError {
     #[error("directory {} does not exist\nhint: check that its disk is mounted", .0.display())]
     NoDirectory(PathBuf),
-    #[error("{} has no volumes to copy\nhint: `blixard status` reports volumes that are missing", .0.display())]
+    #[error("{} has no volumes to copy\nhint: `blixard status` reports volumes that are missing or truncated", .0.display())]
     NoVolumes(PathBuf),
     #[error("another backup is being written to {}\nhint: try again later", .0.display())]
     TargetBusy(PathBuf),

@@ -39,9 +39,11 @@ impl LeftOut {
         reasons.retain(|image, _| !images.contains(image));
 
         let lost = note.lost_images(|image| !images.contains(image) && !excluded.iter().any(|other| other == image));
+        let truncated = note.truncated_images(directory);
         for image in lost {
             reasons.remove(&image);
-            found.volumes.insert(image, "it is missing");
+            let reason = if truncated.contains_key(&image) { "it is truncated" } else { "it is missing" };
+            found.volumes.insert(image, reason);
         }
 
         for (image, reason) in reasons {

@@ -101,13 +101,16 @@ impl Operation<'_> {
             return Err(OperationError::Read { path: directory, source: io::ErrorKind::PermissionDenied.into() });
         };
         let excluded = if purpose == Purpose::Backup { self.excluded } else { &[] };
-        images.retain(|image| !excluded.contains(image));
+        // A copy of a truncated image would pass for the whole volume.
+        let truncated = note.truncated_images(&directory);
+        let is_skipped = |image: &String| excluded.contains(image) || truncated.contains_key(image);
+        images.retain(|image| !is_skipped(image));
         let Some(ids) = ids_of(&images, &note) else {
             return Err(OperationError::NoVolumes(directory));
         };
 
         // Other links are harmless to follow, but one that leads to no image would also leave a volume out.
-        let absent = note.volumes.keys().filter(|image| !images.contains(*image) && !excluded.contains(image));
+        let absent = note.volumes.keys().filter(|image| !images.contains(*image) && !is_skipped(image));
         if let Some(link) = absent.map(|image| directory.join(image)).find(|path| policy.is_stray(path)) {
             return Err(OperationError::ReplacedByLink(link));
         }

@@ -318,6 +318,9 @@ impl Operation<'_> {
                 *note = Note { snapshots: std::mem::take(&mut note.snapshots), ..Note::default() };
             }
             take_identity(note, ids.iter(), &staged);
+            note.runner = source_note.runner.clone().or(note.runner.take());
+            note.runner_history = source_note.runner_history.clone().or(note.runner_history.take());
+            note.inherit_truncations(&source_note, staged.path());
         })?;
 
         if source_note.set_aside.is_some_and(|set_aside| set_aside.is_unclean) {

@@ -1,7 +1,7 @@
 //! The launcher's steps before it starts a VM on shared storage.
 
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use blixard_model::fence::{FenceReply, FenceRequest};
@@ -70,25 +70,32 @@ impl SharedStorage {
         let is_new = self.register(id)?;
         self.close_to_others(id);
 
-        let mut empty_images = Vec::new();
+        let mut leftovers = Vec::new();
         for path in auto_created {
+            // A runner renames this file to the image once it is formatted. If it remains, the image has never existed.
+            let unfinished = unfinished_path(path);
+            let is_unfinished = unfinished.is_file();
+            if is_unfinished {
+                leftovers.push(unfinished);
+            }
+
             let local = work_dir.join(path.file_name().unwrap_or_default());
             match fs::metadata(path) {
-                Ok(file) if file.is_file() && file.len() == 0 => empty_images.push(path),
+                Ok(file) if file.is_file() && file.len() == 0 => leftovers.push(path.clone()),
                 Ok(_) => {}
                 Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
                     return Err(StorageError::Access { path: path.clone(), cause });
                 }
                 Err(_) if local.is_file() => return Err(StorageError::StillLocal { local, shared: path.clone() }),
-                Err(_) if is_new => {}
+                Err(_) if is_new || is_unfinished => {}
                 Err(_) => return Err(StorageError::Missing(path.clone())),
             }
         }
 
         // An empty file confirms that the image may be created again. Remove it, because the runner formats only images
-        // that do not exist.
-        for path in empty_images {
-            fs::remove_file(path).map_err(|cause| StorageError::Access { path: path.clone(), cause })?;
+        // that do not exist. An unfinished one would become a mount in the VM's view, which the runner could not replace.
+        for path in leftovers {
+            fs::remove_file(&path).map_err(|cause| StorageError::Access { path, cause })?;
         }
         Ok(())
     }
@@ -119,6 +126,11 @@ impl SharedStorage {
     }
 }
 
+/// Returns the name under which a runner formats an image; see `modules/guest/create-volumes.nix`.
+fn unfinished_path(image: &Path) -> PathBuf {
+    image.with_file_name(format!(".{}.unfinished", image.file_name().unwrap_or_default().display()))
+}
+
 /// Creates `path`, and returns false if it already exists.
 fn create_once(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<bool, StorageError> {
     match create(path) {
@@ -130,8 +142,6 @@ fn create_once(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
     use crate::shared_storage::Image;
 
@@ -194,6 +204,22 @@ mod tests {
         fs::write(host.image(1), "data").unwrap();
         host.prepare().unwrap();
         assert_eq!([0, 1].map(|index| host.image(index).exists()), [false, true]);
+    }
+
+    #[test]
+    fn an_image_whose_formatting_was_interrupted_is_created_again() {
+        let host = Host::new();
+        host.prepare().unwrap();
+        let unfinished = [".a.img.unfinished", ".b.img.unfinished"].map(|name| host.image(0).with_file_name(name));
+        for path in &unfinished {
+            fs::write(path, "half").unwrap();
+        }
+        fs::write(host.image(1), "an operator's image").unwrap();
+        host.prepare().unwrap();
+        assert_eq!(unfinished.map(|path| path.exists()), [false; 2]);
+
+        fs::rename(host.image(1), host.image(0)).unwrap();
+        assert!(matches!(host.prepare(), Err(StorageError::Missing(path)) if path == *host.image(1)));
     }
 
     #[test]

@@ -8,13 +8,15 @@ use super::note::Note;
 use crate::runner::Runner;
 
 impl Note {
-    /// Returns the volumes in `directory` that have certainly been deleted or emptied.
+    /// Returns the volumes in `directory` that have certainly been deleted, emptied or truncated.
     pub fn missing_images(&self, directory: &Path) -> BTreeSet<String> {
-        self.lost_images(|image| match fs::metadata(directory.join(image)) {
+        let mut missing = self.lost_images(|image| match fs::metadata(directory.join(image)) {
             Ok(file) => !file.is_file() || file.len() == 0,
             // This process may not be allowed to follow a link.
             Err(error) => error.kind() == io::ErrorKind::NotFound,
-        })
+        });
+        missing.extend(self.truncated_images(directory).into_keys());
+        missing
     }
 
     /// Returns the volumes in use for which `is_absent`. One that has been renamed counts under its new name.

@@ -9,12 +9,14 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_model::types::{Generation, NodeName, StorePath, Timestamp};
+use blixard_model::types::{Generation, InstanceId, NodeName, StorePath, Timestamp};
 use blixard_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::backup_history::BackupHistory;
+use super::runner_history::NotedHistory;
 use super::set_aside::SetAside;
+use super::truncation::Length;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 use crate::files::FileIdentity;
@@ -67,6 +69,9 @@ pub struct Note {
     /// The runner that last used the volumes.
     #[serde(default)]
     pub runner: Option<StorePath>,
+    /// The runners that have been chosen for the data. It changes before an update, and `runner` only at its start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runner_history: Option<NotedHistory>,
     /// The volumes that the runner of the last start listed.
     #[serde(default)]
     pub declared: Option<Vec<DeclaredVolume>>,
@@ -101,10 +106,24 @@ pub struct Note {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Volume {
     pub id: VolumeId,
-    file: FileIdentity,
+    pub(super) file: FileIdentity,
+    #[serde(default)]
+    pub(super) length: Length,
     /// The name under which a release without ids has backed up this file, until the volume gets that legacy id.
     #[serde(default)]
     legacy_image: Option<String>,
+}
+
+impl Volume {
+    fn new(id: VolumeId, file: FileIdentity) -> Self {
+        Self { id, file, length: Length::default(), legacy_image: None }
+    }
+
+    /// Makes this another volume than the one in its earlier backups.
+    pub(super) fn renew_id(&mut self) {
+        self.id = VolumeId(random_hex(16));
+        self.legacy_image = None;
+    }
 }
 
 /// What is known of a snapshot without its host.
@@ -122,6 +141,14 @@ pub struct IndexEntry {
 }
 
 impl Note {
+    /// Returns whether the volumes are older than those of generation `since`, and so are not the instance's.
+    ///
+    /// Volumes without a generation were added by an operator or predate notes. Those that are newer than the cluster's
+    /// record were created before the cluster was restored.
+    pub(super) fn predates(&self, since: Generation) -> bool {
+        self.since > Generation(0) && self.since < since
+    }
+
     /// Records the images that are now in `directory`. A renamed file keeps its id, and any other new file gets one.
     pub fn observe(&mut self, directory: &Path, images: &BTreeSet<String>) {
         let before = self.volumes.clone();
@@ -133,6 +160,8 @@ impl Note {
             self.images.remove(gone);
             self.volumes.remove(gone);
         }
+
+        self.observe_lengths(directory);
 
         let has_survivor = before.values().any(|known| self.image_of(&known.id).is_some());
         if !before.is_empty() && !has_survivor {
@@ -163,7 +192,7 @@ impl Note {
         // A note that has this image and a backup, but no ids, is from a release without ids.
         let has_legacy_backups = before.is_empty() && !is_new_name && self.backed_up.0 > 0;
         let legacy_image = if has_legacy_backups { Some(image.to_owned()) } else { None };
-        self.volumes.insert(image.to_owned(), Volume { id: VolumeId(random_hex(16)), file, legacy_image });
+        self.volumes.insert(image.to_owned(), Volume { legacy_image, ..Volume::new(VolumeId(random_hex(16)), file) });
     }
 
     /// Forgets the volumes that are not among `images`, so that any that a runner creates again get new ids.
@@ -186,8 +215,7 @@ impl Note {
     /// Gives the image at `path` the id of the volume that it was restored from.
     pub fn set_id(&mut self, image: &str, path: &Path, id: VolumeId) {
         self.volumes.retain(|_, volume| volume.id != id);
-        self.volumes
-            .extend(FileIdentity::of(path).map(|file| (image.to_owned(), Volume { id, file, legacy_image: None })));
+        self.volumes.extend(FileIdentity::of(path).map(|file| (image.to_owned(), Volume::new(id, file))));
     }
 
     /// Lets the volumes that an older release has backed up on `node` continue those backups.
@@ -206,6 +234,20 @@ impl Note {
 
     pub fn ids(&self) -> BTreeSet<VolumeId> {
         self.volumes.values().map(|volume| volume.id.clone()).collect()
+    }
+
+    /// Returns the part of this note that shows whether an image is lost. It rarely changes, and has no generation, with
+    /// which an outdated copy could get the volumes set aside.
+    fn spare(&self) -> Self {
+        Self {
+            written: self.written,
+            images: self.images.clone(),
+            volumes: self.volumes.clone(),
+            runner: self.runner.clone(),
+            declared: self.declared.clone(),
+            temporary: self.temporary.clone(),
+            ..Self::default()
+        }
     }
 
     /// Forgets the earlier backups. They are of other data once none of their volumes remains.
@@ -232,9 +274,18 @@ impl VolumeDir {
         self.notes_path(&format!("{name}.json"))
     }
 
-    /// Reads the note of a directory. An unreadable note counts as missing.
+    fn spare_path(&self, name: &str) -> PathBuf {
+        self.notes_path(&format!("{name}.spare"))
+    }
+
+    /// Reads the note of a directory. An unreadable note is replaced by its spare, or else counts as missing.
     pub fn read_note(&self, name: &str) -> Option<Note> {
-        serde_json::from_slice(&fs::read(self.note_path(name)).ok()?).ok()
+        match read_file(&self.note_path(name)) {
+            Ok(note) => Some(note),
+            // A spare stays when its note is removed or renamed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(_) => read_file(&self.spare_path(name)).ok(),
+        }
     }
 
     /// Waits for exclusive access to the notes.
@@ -275,10 +326,16 @@ impl Notes<'_> {
     /// # Errors
     /// `Note`.
     pub fn write(&self, name: &str, note: &Note) -> Result<(), VolumesError> {
-        if self.volumes.read_note(name).as_ref() == Some(note) {
-            return Ok(());
+        self.write_if_changed(&self.volumes.note_path(name), note)?;
+        // The note has taken effect, so a failure must not be reported. The next write tries again.
+        if name.parse::<InstanceId>().is_ok() {
+            _ = self.write_if_changed(&self.volumes.spare_path(name), &note.spare());
         }
-        self.write_json(&self.volumes.note_path(name), note)
+        Ok(())
+    }
+
+    fn write_if_changed(&self, path: &Path, note: &Note) -> Result<(), VolumesError> {
+        if read_file(path).is_ok_and(|stored| stored == *note) { Ok(()) } else { self.write_json(path, note) }
     }
 
     /// Makes renames among the notes durable.
@@ -291,6 +348,10 @@ impl Notes<'_> {
         let write = || durable::replace(path, &serde_json::to_vec(value)?);
         write().map_err(|source| VolumesError::Note { path: path.to_owned(), source })
     }
+}
+
+fn read_file(path: &Path) -> io::Result<Note> {
+    Ok(serde_json::from_slice(&fs::read(path)?)?)
 }
 
 #[cfg(test)]

@@ -164,6 +164,7 @@ impl VolumeDir {
                 own.set_id(image, &images.join(image), volume.id.clone());
             }
         }
+        own.inherit_truncations(note, images);
         Ok(own)
     }
 

@@ -35,10 +35,8 @@ impl VolumeDir {
         self.resume_switch(&name)?;
         let notes = self.lock_notes()?;
 
-        // Only volumes of an earlier generation are set aside. Those without a note were added by an operator or
-        // predate notes. Those newer than the cluster's record were created before the cluster was restored.
         let mut note = self.read_note(&name);
-        if let Some(earlier) = note.take_if(|note| note.since > Generation(0) && note.since < since) {
+        if let Some(earlier) = note.take_if(|note| note.predates(since)) {
             self.set_aside_locked(&notes, instance, earlier.since, Reason::Abandoned)?;
         }
 
@@ -56,6 +54,9 @@ impl VolumeDir {
 
             // The start is recorded here, because the relay does not learn of it if there is no standby.
             let directory = self.path(&name);
+            if note.watch.current_damage(&directory).is_some() {
+                note.accept_truncations(&directory);
+            }
             note.record_event(&directory, Event::Start);
             note.observe(&directory, images);
             note.forget_missing(images);
@@ -102,11 +103,33 @@ impl VolumeDir {
         {
             return Err(self.missing(name, format!("{} not found", word(image))));
         }
+        self.check_lengths(name, note, declared.unwrap_or_default())?;
         let script = runner.script();
         match declared {
             Some(declared) => self.check_declared(name, note, images, &script, declared),
             None => self.check_discovered(name, note, images, &script),
         }
+    }
+
+    /// Checks that the launcher would not hide a truncation by growing the image.
+    fn check_lengths(&self, name: &str, note: &Note, declared: &[DeclaredVolume]) -> Result<(), VolumesError> {
+        let directory = self.path(name);
+        // The relay has reported this damage, and the standby sets its intact copy aside after the start.
+        if note.watch.current_damage(&directory).is_some() {
+            return Ok(());
+        }
+
+        for (image, earlier_bytes) in note.truncated_images(&directory) {
+            if let Some(volume) = find(declared, &image)
+                && volume.is_growable()
+                && fs::metadata(directory.join(&image)).is_ok_and(|file| Some(file.len()) < volume.size_bytes())
+            {
+                return Err(
+                    self.missing(name, format!("{} has been truncated from {earlier_bytes} bytes", word(image)))
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Checks the images of a runner without a list. Only one that the script still uses must not be gone.

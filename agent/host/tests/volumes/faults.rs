@@ -19,8 +19,8 @@ use crate::host::{DAY_MS, Host, new_host, text_of, volumes};
 
 const ROOT: &str = "BLIXARD_TEST_ROOT";
 /// The system calls that can change a file. A name with a question mark does not exist on every architecture.
-const CALLS: &str = "openat,write,pwrite64,ftruncate,fsync,?mkdir,mkdirat,?rename,renameat,renameat2,linkat,?unlink,unlinkat,?rmdir,\
-                     ?chmod,fchmodat,fchown,fchownat,utimensat";
+pub const CALLS: &str = "openat,write,pwrite64,ftruncate,fsync,?mkdir,mkdirat,?rename,renameat,renameat2,linkat,?unlink,unlinkat,?rmdir,\
+                         ?chmod,fchmodat,fchown,fchownat,utimensat";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
@@ -58,7 +58,7 @@ pub fn run_child(root: &Path, calls: &str, fault: Option<(Fault, usize)>, only: 
 }
 
 /// Returns each call that changes a file below `root`, with its number among its thread's calls of that name.
-fn steps(trace: &str, root: &Path) -> Vec<(String, usize)> {
+pub fn steps(trace: &str, root: &Path) -> Vec<(String, usize)> {
     let mut counts = BTreeMap::new();
     let root = root.display().to_string();
     let step = |line: &str| {

@@ -263,6 +263,13 @@ const EVENTS: [Event; 12] = [
     Event::Deletion,
 ];
 
+/// Gives the volume any length under its current id, as a restore does. A shorter one would otherwise be a truncation.
+fn resize(host: &Host, bytes: u64) {
+    let id = host.volumes.update_note("db-0", |_| {}).unwrap().volumes["data.img"].id.clone();
+    volume(host).set_len(bytes).unwrap();
+    host.volumes.update_note("db-0", |note| note.set_id("data.img", &host.path("data.img"), id)).unwrap();
+}
+
 /// Returns a command for `qemu-io` that writes, zeroes or discards a range of the volume.
 fn random_change(random: &mut fastrand::Rng, host: &Host) -> String {
     let sectors = volume(host).metadata().unwrap().len() / 512;
@@ -295,7 +302,7 @@ fn every_listed_backup_equals_the_volume_at_its_moment() {
             Event::Restart | Event::Resize | Event::Migration => {
                 drop(qemu);
                 match event {
-                    Event::Resize => volume(&host).set_len(5 * PIECE_BYTES + 512 * random.u64(..8192)).unwrap(),
+                    Event::Resize => resize(&host, 5 * PIECE_BYTES + 512 * random.u64(..8192)),
                     Event::Migration => host.node = format!("host{step}").parse().unwrap(),
                     _ => {}
                 }

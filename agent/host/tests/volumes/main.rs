@@ -15,6 +15,7 @@ mod released;
 mod repository;
 mod restic;
 mod restores;
+mod truncated;
 // With a dependency on the test kit, every change to the daemon would rebuild all tests of this crate.
 #[path = "../../../testkit/src/skip.rs"]
 mod skip;

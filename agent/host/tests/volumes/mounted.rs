@@ -184,6 +184,30 @@ fn as_root_a_target_with_room_for_one_more_backup_is_enough_after_a_kill_and_mus
 }
 
 #[test]
+fn as_root_partial_backups_that_fill_their_target_remove_none() {
+    // An incremental backup leaves 16 MiB free.
+    for (open, mib) in [DirectoryStore::backups, DirectoryStore::incremental].into_iter().zip([9, 23]) {
+        let (_dir, host) = new_host();
+        let _target = Mount::tmpfs(&host.target(), mib);
+        host.write("data.img", "monday");
+        host.write("logs.img", "monday");
+        let mut store = open(&host.target(), &host.instance);
+        let mut made = vec![host.back_up_to(&mut store, 1).unwrap().entry.name];
+        fs::remove_file(host.path("logs.img")).unwrap();
+
+        for night in 0..6 {
+            host.fill("data.img", 0..2, night);
+            made.extend(host.back_up_to(&mut store, 1).ok().map(|backup| backup.entry.name));
+            assert_eq!(host.names(&store), made);
+        }
+        assert!((2..6).contains(&made.len()), "some fit, and then the target is full: {made:?}");
+        assert_eq!(host.damage(&store), [""; 0]);
+        host.restore_from(&store, Some(&made[0])).unwrap();
+        assert_eq!(text_of(&host.path("logs.img")), "monday");
+    }
+}
+
+#[test]
 fn as_root_snapshots_and_rollbacks_share_blocks_on_btrfs_and_xfs() {
     if !is_alone_after_rerun() {
         return;

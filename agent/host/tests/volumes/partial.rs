@@ -7,10 +7,11 @@ use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::runner::declared_volumes::DeclaredVolume;
 use blixard_host::volumes::backup_history::TargetKind;
 
+use crate::faults::{CALLS, Fault, child_root, run_child, steps};
 use crate::host::{DAY_MS, Host, new_host, volumes};
 
 /// Makes the next day's backup, and returns its name and the volumes that it lacks.
-fn back_up(host: &Host, store: &mut dyn Store, keep: usize) -> (String, Vec<String>) {
+pub fn back_up(host: &Host, store: &mut dyn Store, keep: usize) -> (String, Vec<String>) {
     host.now.set(host.now.get() + DAY_MS);
     let entry = host.back_up_to(store, keep).unwrap().entry;
     (entry.name, entry.metadata.unwrap().lacking.into_keys().collect())
@@ -107,4 +108,35 @@ fn a_volume_that_no_backup_can_contain_must_be_excluded() {
 
     host.excluded = lacking;
     assert_eq!(back_up(&host, &mut host.store(), 1).1, [""; 0]);
+}
+
+#[test]
+fn a_partial_backup_that_is_killed_or_fills_its_target_removes_none() {
+    if let Some(root) = child_root() {
+        let host = Host::new(&root);
+        std::process::exit(i32::from(host.back_up_to(&mut host.store(), 1).is_err()));
+    }
+    let run = |calls: &str, fault| {
+        // Thousands of syncs would take minutes on a disk.
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let host = Host::new(dir.path());
+        host.write("logs.img", "monday");
+        let complete = [host.back_up("monday", 0), host.back_up("tuesday", 0)];
+        fs::remove_file(host.path("logs.img")).unwrap();
+
+        let trace = run_child(dir.path(), calls, fault, None).trace;
+        assert!(fault.is_none() || trace.contains("(INJECTED)") || trace.contains("killed by SIGKILL"), "{trace}");
+        assert!(host.names(&host.store()).starts_with(&complete), "{calls} {fault:?}");
+        assert_eq!(back_up(&host, &mut host.store(), 1).1, ["logs.img"], "{calls} {fault:?}");
+        assert!(host.names(&host.store()).starts_with(&complete), "{calls} {fault:?}");
+        assert_eq!((host.damage(&host.store()), host.leftovers()), (vec![], vec![]), "{calls} {fault:?}");
+        steps(&trace, dir.path())
+    };
+    let steps = run(CALLS, None);
+    assert!(steps.len() >= 5, "{steps:?}");
+    for (call, number) in &steps {
+        for fault in [Fault::Kill, Fault::NoSpace] {
+            run(call, Some((fault, *number)));
+        }
+    }
 }

@@ -75,3 +75,16 @@ with subtest("a restore passes over no data, and ends the problems"):
     alpha.succeed(f"blixard volume restore db --at {complete} --yes", "systemctl start blixard-backup", timeout=MAX_WAIT)
     wait_for("the end of the problems", codes, lambda seen: not seen & {"volume-missing", "backup-failed"})
     assert len(backups()) == 1, backups()
+
+with subtest("a truncated image is reported and fails backups, even once its note is damaged"):
+    (complete,) = backups()
+    alpha.succeed(f"truncate -s 1K {HOME}/data.img")
+    assert "has been truncated" in wait_for_problem(alpha, "volume-missing")["message"]
+    assert "it is truncated" in alpha.fail("blixard volume backup db 2>&1", timeout=MAX_WAIT)
+    alpha.succeed(f"cd {VMS}/.volumes && flock . sh -c 'echo garbage > db-0.json'", "systemctl restart blixard")
+    hint = wait_for_problem(alpha, "volume-missing")["hint"]
+    assert "it is truncated" in alpha.fail("blixard volume backup db 2>&1", timeout=MAX_WAIT)
+
+    alpha.succeed(hint.split("`")[-2], "blixard volume backup db", timeout=MAX_WAIT)
+    wait_for("the end of the problem", codes, lambda seen: "volume-missing" not in seen)
+    assert complete in backups(), backups()

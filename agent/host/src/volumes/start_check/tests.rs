@@ -192,3 +192,29 @@ fn a_file_that_the_runner_has_renamed_or_removed_is_not_a_missing_volume() {
         assert!(host.check(&runner).unwrap_err().contains("data.img not found"));
     }
 }
+
+#[test]
+fn a_truncated_image_is_not_grown_back_until_an_operator_extends_it_or_declares_its_size() {
+    let host = Host::after(&[("data.img", "/var")]);
+    let set_mib = |mib: u64| fs::File::options().write(true).open(host.path("data.img")).unwrap().set_len(mib << 20);
+    let start = |mib| host.check(&listing(&[volume("data.img", mib, "/var")]));
+    set_mib(4).unwrap();
+    start(4).unwrap();
+    start(8).expect("the image is about to grow");
+
+    set_mib(2).unwrap();
+    assert_has(&start(4).unwrap_err(), "data.img has been truncated from 4194304 bytes");
+    set_mib(4).unwrap();
+    start(4).unwrap();
+    set_mib(2).unwrap();
+    start(2).unwrap();
+}
+
+#[test]
+fn a_damaged_note_does_not_let_a_missing_image_start_empty() {
+    let volumes = [("root.img", "/"), ("data.img", "/var")];
+    let host = Host::after(&volumes);
+    fs::remove_file(host.path("data.img")).unwrap();
+    fs::write(host.volumes().note_path("db-0"), "").unwrap();
+    assert_has(&host.start(&volumes), "data.img not found");
+}
