@@ -207,6 +207,11 @@ pub enum BackupError {
     #[error("the backup failed verification and was discarded\nhint: try another disk")]
     Verify(#[source] RecoveryError),
     #[error(
+        "the backup lacks the saved files of VMs, because no server with the cluster secret responded to encrypt them; \
+         the rest was saved in {path}\nhint: keep the earlier backups, and run the command again when such a server is up"
+    )]
+    LacksSavedFiles { path: PathBuf },
+    #[error(
         "cannot restore the whole cluster from {0}: there is no such file, or a VM has that name\n\
          hint: to restore the volumes of a VM, run `blixard volume restore {0}`"
     )]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_cluster::store::SEALED_FILES_SINCE;
 use blixard_core::state::BeginEpochError;
-use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
+use blixard_daemon::agent::recovery::{self, BackupSummary, RecoveryError, Restorable};
 use blixard_model::types::{Level, VmName};
 use blixard_proto::api as proto;
 use blixard_sys::amounts;
@@ -53,25 +53,29 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     let request = proto::BackupRequest { freshness: options.freshness().into() };
     let mut pieces = client.backup(request).await.map_err(CliError::Rpc)?.into_inner();
 
-    let mut temporary = file.as_os_str().to_owned();
-    temporary.push(format!(".{}.unfinished", std::process::id()));
-    let unfinished = NewFile::create(temporary.into()).map_err(failed)?;
+    let unfinished =
+        NewFile::create(with_suffix(file, &format!(".{}.unfinished", std::process::id()))).map_err(failed)?;
     let mut out = &unfinished.file;
-    let mut lacks_saved_files = false;
     while let Some(piece) = pieces.message().await.map_err(CliError::Rpc)? {
-        lacks_saved_files |= piece.lacks_saved_files;
         out.write_all(&piece.bytes).map_err(failed)?;
     }
 
     // A write error may surface only at the sync. Sync first, so that the error is not reported as a damaged backup.
     unfinished.file.sync_all().map_err(failed)?;
-    let head = recovery::verify(&unfinished.temporary).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
+    let BackupSummary { head, lacks_saved_files } =
+        recovery::verify(&unfinished.temporary).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
+
+    // The rest may be all that is left of a cluster, so it is kept, but not under the name of a complete backup.
+    if lacks_saved_files {
+        let path = with_suffix(file, &format!(".{}.partial", head.taken_at.0));
+        unfinished.persist(&path).map_err(failed)?;
+        return Err(CliError::Backup(BackupError::LacksSavedFiles { path }));
+    }
+
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
 
-    let saved_files = if lacks_saved_files {
-        "It LACKS the saved files of VMs, because no server with the cluster secret responded to encrypt them."
-    } else if head.level >= SEALED_FILES_SINCE {
+    let saved_files = if head.level >= SEALED_FILES_SINCE {
         "Any saved files of VMs in it are encrypted with the cluster secret."
     } else {
         "Any saved files of VMs in it are unencrypted until all servers are upgraded."
@@ -83,6 +87,12 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
         file.display(),
         head.position.index
     ))
+}
+
+fn with_suffix(file: &Path, suffix: &str) -> PathBuf {
+    let mut name = file.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }
 
 pub async fn restore(args: &RestoreArgs) -> CliResult {
@@ -114,6 +124,9 @@ pub async fn restore(args: &RestoreArgs) -> CliResult {
     let cluster = restorable.cluster();
     let output = args.offline.output;
     output.print_progress(&warning(&restorable))?;
+    if recovery::verify(&args.file).map_err(CliError::Recovery)?.lacks_saved_files {
+        output.print_progress("This backup is partial. The VMs will start without their saved files.\n")?;
+    }
     confirm(cluster, &args.confirmation, output)?;
 
     let epoch = restorable.restore(args.replace).map_err(CliError::Recovery)?;

@@ -4,7 +4,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_model::types::NodeName;
+use blixard_core::driver::Position;
+use blixard_core::state::State;
+use blixard_model::types::NodeId;
 use blixard_sys::background;
 use tokio::sync::{mpsc, oneshot};
 
@@ -36,26 +38,43 @@ impl Handle {
     pub async fn backup(&self, secret: Option<ClusterSecret>) -> Result<BackupChunks, ProposeError> {
         let checkpoint = tokio::time::timeout(CHECKPOINT_TIMEOUT, self.request(Input::Checkpoint));
         let reader = checkpoint.await.map_err(|_| ProposeError::Busy)??;
-        let about = self.read(|state, status| {
-            let by: NodeName = state.nodes().get(&status.node)?.name.clone();
-            let level =
-                if state.saved_files().is_empty() { state.level()? } else { state.level()?.max(SEALED_FILES_SINCE) };
-            Some(BackupHeader { level, position: reader.checkpoint().position, taken_at: now(), by })
-        });
-        let head = about?.ok_or(ProposeError::Stopped)?;
-        let (out, pieces) = mpsc::channel(READ_AHEAD_CHUNKS);
-        let read = move || {
-            let put = |piece| match out.blocking_send(Ok(piece)) {
-                Ok(()) => ControlFlow::Continue(()),
-                // The consumer has disconnected.
-                Err(_) => ControlFlow::Break(()),
-            };
-            if let Err(error) = write_backup(&reader, &head, secret.as_ref(), put) {
-                let _ = out.blocking_send(Err(blixard_sys::error_chain(&error)));
-            }
-        };
-        background::spawn("backup", read).map_err(|_| ProposeError::Busy)?;
-        Ok(pieces)
+
+        let position = reader.checkpoint().position;
+        let head = self.read(|state, status| header(state, status.node, position))?.ok_or(ProposeError::Stopped)?;
+
+        let (sender, chunks) = mpsc::channel(READ_AHEAD_CHUNKS);
+        background::spawn("backup", move || send_backup(&reader, &head, secret.as_ref(), &sender))
+            .map_err(|_| ProposeError::Busy)?;
+        Ok(chunks)
+    }
+}
+
+/// Returns the header of a backup that `node` makes now, or `None` if it is not a member of a cluster yet.
+fn header(state: &State, node: NodeId, position: Position) -> Option<BackupHeader> {
+    let by = state.nodes().get(&node)?.name.clone();
+
+    // An earlier release would take the sealed rows of saved files for their content, so it must refuse the backup.
+    let mut level = state.level()?;
+    if !state.saved_files().is_empty() {
+        level = level.max(SEALED_FILES_SINCE);
+    }
+    Some(BackupHeader { level, position, taken_at: now(), by })
+}
+
+/// Sends the chunks of a backup, and then any error. Blocks until the consumer has taken them or has disconnected.
+fn send_backup(
+    reader: &CheckpointReader,
+    head: &BackupHeader,
+    secret: Option<&ClusterSecret>,
+    sender: &mpsc::Sender<Result<Vec<u8>, String>>,
+) {
+    let written = write_backup(reader, head, secret, |chunk| match sender.blocking_send(Ok(chunk)) {
+        Ok(()) => ControlFlow::Continue(()),
+        Err(_) => ControlFlow::Break(()),
+    });
+    if let Err(error) = written {
+        // The consumer may have disconnected.
+        let _ = sender.blocking_send(Err(blixard_sys::error_chain(&error)));
     }
 }
 

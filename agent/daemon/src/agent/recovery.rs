@@ -238,13 +238,25 @@ fn read_state(file: &Path, understands: Level, secrets: &Secrets) -> Result<(Bac
     Ok((head, state))
 }
 
-/// Reads a whole backup and returns its header.
+/// What an intact backup contains.
+#[derive(Debug)]
+pub struct BackupSummary {
+    pub head: BackupHeader,
+    /// Whether its server has left out the saved files, because it had no cluster secret to encrypt them with.
+    pub lacks_saved_files: bool,
+}
+
+/// Reads a whole backup and describes it.
 ///
 /// # Errors
 /// Fails if the backup is unreadable or incomplete.
-pub fn verify(file: &Path) -> Result<BackupHeader, RecoveryError> {
-    let failed = |source| RecoveryError::Backup { path: file.to_owned(), source };
-    read_backup(open_backup(file)?, |_| (), |_| ()).map_err(failed)
+pub fn verify(file: &Path) -> Result<BackupSummary, RecoveryError> {
+    let mut lacks_saved_files = false;
+    let take =
+        |(table, _, value): (Table, &[u8], &[u8])| lacks_saved_files |= table == Table::Files && value.is_empty();
+    let read = read_backup(open_backup(file)?, |_| (), take);
+    let head = read.map_err(|source| RecoveryError::Backup { path: file.to_owned(), source })?;
+    Ok(BackupSummary { head, lacks_saved_files })
 }
 
 fn open_backup(file: &Path) -> Result<io::BufReader<File>, RecoveryError> {

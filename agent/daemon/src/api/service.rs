@@ -294,12 +294,10 @@ impl proto::api_server::Api for Service {
     async fn backup(&self, request: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
         let secret = self.read(|state, _| self.backup_secret(state).cloned())?;
-        let lacks_saved_files = secret.is_none() && self.read(|state, _| !state.saved_files().is_empty())?;
         let chunks = self.handle()?.backup(secret).await.map_err(|error| to_status(&error))?;
         self.record_action(audit::cluster_action(const { Rpc::Backup.audit_text() }));
-        let chunks = ReceiverStream::new(chunks).map(move |chunk| {
-            chunk.map(|bytes| proto::BackupPiece { bytes, lacks_saved_files }).map_err(Status::internal)
-        });
+        let chunks = ReceiverStream::new(chunks)
+            .map(|chunk| chunk.map(|bytes| proto::BackupPiece { bytes }).map_err(Status::internal));
         Ok(Response::new(Box::pin(chunks)))
     }
 
