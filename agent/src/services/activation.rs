@@ -63,7 +63,8 @@ fn record_switch(system_manifest: &Path) -> std::io::Result<()> {
 async fn plan_warnings(config: &Config) -> Option<Vec<String>> {
     let (json, manifest) = read_manifest(&Amendments::of_host().declared(&config.manifest.as_ref()?.path)).ok()?;
     let mut client = connect(&config.node.run_dir.join("api.sock")).await.ok()?;
-    let proto::PlanReply { mut warnings, unused_directories, .. } = request_plan(&mut client, json, manifest).await.ok()?;
+    let proto::PlanReply { mut warnings, unused_directories, .. } =
+        request_plan(&mut client, json, manifest).await.ok()?;
     warnings.extend(unused_directories.iter().map(|directory| untrusted::escape(&directory.line())));
     Some(warnings)
 }
