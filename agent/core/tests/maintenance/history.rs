@@ -3,15 +3,17 @@
 use std::sync::LazyLock;
 
 use blixard_model::command::Command;
-use blixard_model::manifest::UpdatePolicy;
+use blixard_model::manifest::{AdoptionPolicy, UpdatePolicy};
 use blixard_model::types::{Availability, RestartPolicy};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::Tracing;
 
+use super::host::Gaps;
 use super::invariants::{Counts, Invariant};
 use super::mutations::Mutation;
-use super::releases::{Declaration, NAMES, Release};
+use super::releases::{Declaration, NAMES, NEEDS, POLICIES, Release, Storage};
 use super::rules::Rule;
+use super::systems::System;
 use super::world::World;
 
 /// Longer than every timeout of an operation, also if a jump of the clock has doubled it.
@@ -33,6 +35,38 @@ static STARTS: LazyLock<Vec<World>> = LazyLock::new(|| {
         world
     };
     (0..256).map(start).collect()
+});
+
+/// Like [`STARTS`], with hosts that declare the manifest, at least one VM with data, and a backup.
+static STARTS_WITH_DATA: LazyLock<Vec<World>> = LazyLock::new(|| {
+    let start = |seed| {
+        let random = &mut Random::new(seed);
+        let storage = [Storage::Volumes, Storage::Shared, Storage::None];
+        let declared = [0, 1].map(|vm| Declaration {
+            storage: storage[random.index(2 + vm)],
+            policy: if random.percent(30) { UpdatePolicy::Rolling } else { random.one_of(&POLICIES).unwrap() },
+            ..Declaration::random(random, 8 * vm)
+        });
+        let mut world = World::new(random.between(3, 4), declared);
+        if random.percent(20) {
+            world.adopt = AdoptionPolicy::MostHosts;
+        }
+        if random.percent(40) {
+            for (number, host) in world.hosts.iter_mut().enumerate() {
+                let needs = NEEDS.get(number).into_iter().map(|need| need.parse().unwrap()).collect();
+                host.gaps = Some(Gaps { needs, ..Gaps::default() });
+            }
+        }
+        let manifest = world.build_manifest();
+        world.hosts.iter_mut().for_each(|host| host.system = Some(System::new(manifest)));
+        world.come_to_rest(random);
+        world.advance_to(world.now + 60_000);
+        world.check_converged();
+        world.checker.counts = Counts::default();
+        world.back_up();
+        world
+    };
+    (0..128).map(start).collect()
 });
 
 /// Whether the VMs of a history have placement rules.
@@ -86,6 +120,35 @@ pub fn simulate_plans(seed: u64, mutation: Mutation, tracing: Tracing) -> World 
     world
 }
 
+/// Deploys, rolls back and restores a cluster whose VMs have data. Then follows the advice for each hold.
+pub fn simulate_with_data(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
+    let random = &mut Random::new(seed);
+    let mut world = STARTS_WITH_DATA[random.index(STARTS_WITH_DATA.len())].clone();
+    world.mutation = mutation;
+    world.trace = tracing.begin(|| format!("{:?} {:?}\n", world.adopt, world.declared));
+    for _ in 0..random.between(4, 20) {
+        world.disturb_releases(random);
+        world.pause(random);
+    }
+    world.come_to_rest(random);
+    world.check_waits();
+    world.check_holds();
+
+    world.remove_obstacles(random);
+    world.check_holds();
+    if random.percent(70) {
+        world.follow_advice(random);
+    }
+
+    // A new release is a way out of every hold.
+    let releases = [0, 1].map(|_| world.build_release(0));
+    world.declare_good(releases, random);
+    world.check_holds();
+    world.confirm_directories(random);
+    world.check_converged();
+    world
+}
+
 /// Returns a cluster that has come to rest after some operations and faults.
 fn disturbed(random: &mut Random, mutation: Mutation, tracing: Tracing, rules: Rules) -> World {
     let mut world = STARTS[random.index(STARTS.len())].clone();
@@ -98,12 +161,7 @@ fn disturbed(random: &mut Random, mutation: Mutation, tracing: Tracing, rules: R
             world.change_rules(random);
         }
         world.disturb(random);
-        match random.below(10) {
-            0..3 => (0..random.below(6)).for_each(|_| _ = world.act(random)),
-            3..7 => world.run_for(random.between(100, 12_000), random),
-            7..9 => world.run_for(random.between(12_000, 120_000), random),
-            _ => world.run_for(random.between(120_000, 3_000_000), random),
-        }
+        world.pause(random);
     }
     world.come_to_rest(random);
     world.check_waits();
@@ -111,6 +169,16 @@ fn disturbed(random: &mut Random, mutation: Mutation, tracing: Tracing, rules: R
 }
 
 impl World {
+    /// Lets anything from a few steps to most of an hour pass before the next operation.
+    fn pause(&mut self, random: &mut Random) {
+        match random.below(10) {
+            0..3 => (0..random.below(6)).for_each(|_| _ = self.act(random)),
+            3..7 => self.run_for(random.between(100, 12_000), random),
+            7..9 => self.run_for(random.between(12_000, 120_000), random),
+            _ => self.run_for(random.between(120_000, 3_000_000), random),
+        }
+    }
+
     pub fn run_for(&mut self, duration_ms: u64, random: &mut Random) {
         let end = self.now + duration_ms;
         self.run(random, |world| {
@@ -143,6 +211,12 @@ impl World {
 
     /// Removes every cause for which an operation may wait, and declares good releases.
     fn repair(&mut self, random: &mut Random) {
+        self.remove_obstacles(random);
+        self.declare_good([16, 17].map(Release::new), random);
+    }
+
+    /// Ends all reboots and drains, and starts all VMs.
+    fn remove_obstacles(&mut self, random: &mut Random) {
         self.note(|| "repair".to_owned());
         self.append(Command::HaltReboots { why: None });
         for node in self.hosts.iter().map(|host| host.id).collect::<Vec<_>>() {
@@ -152,8 +226,12 @@ impl World {
             self.append(Command::SetVmRunning { name: name.clone(), running: true });
         }
         self.come_to_rest(random);
-        for (declared, runners) in self.declared.iter_mut().zip([16, 17]) {
-            declared.release = Release::new(runners);
+    }
+
+    /// Rolls out `releases`, whose guests work.
+    fn declare_good(&mut self, releases: [Release; 2], random: &mut Random) {
+        for (declared, release) in self.declared.iter_mut().zip(releases) {
+            declared.release = release;
             declared.policy = UpdatePolicy::Rolling;
             declared.restart = RestartPolicy::Always;
         }

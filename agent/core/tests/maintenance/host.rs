@@ -2,17 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::reconcile::{self, KnownAttempts, UnitAction};
-use blixard_core::state::State;
-use blixard_model::command::{Command, NodeInfo, RunnerInventory};
+use blixard_core::reconcile::{self, KnownAttempts, NextUse, UnitAction};
+use blixard_core::state::{Absence, State};
+use blixard_model::command::{Command, ManifestOrigin, NodeInfo, RunnerInventory};
+use blixard_model::runner_history::RunnerHistory;
 use blixard_model::types::{
-    Exit, Failover, Hash, Hypervisor, InstanceId, Need, NodeId, Nonce, Resources, RestartPolicy, StorePath,
+    ClusterEpoch, Exit, Failover, Hash, Hypervisor, InstanceId, Need, NodeId, Nonce, Resources, RestartPolicy,
+    StorePath,
 };
 use blixard_model::unit::{ExitRecord, Observed, ObservedVm, UnitChange, UnitPhase, Unready, VmUnit};
 use blixard_testkit::fixture;
 
-use super::releases::{Behaviour, CPUS};
+use super::data::Disks;
+use super::mutations::Mutation;
+use super::releases::{Behaviour, CPUS, NEEDS, SHARED_STORAGE, data_directory};
 use super::rules::rack;
+use super::systems::System;
 
 const BOOT_MS: u64 = 3_000;
 const SLOW_BOOT_MS: u64 = 90_000;
@@ -61,6 +66,17 @@ impl RunningGuest {
         self.stage = Stage::Booting;
         self.until = takes.map(|ms| now + ms);
         self.up_since = self.unit.ready.is_none().then_some(now);
+    }
+
+    /// Gives the guest another unit. A live update goes unnoticed only from a guest that serves to one that works.
+    fn update(&mut self, unit: VmUnit, now: u64) {
+        let is_switch = unit.runner != self.unit.runner;
+        self.unit = unit;
+        if is_switch && self.stage == Stage::Serving && Behaviour::of(&self.unit.runner) == Behaviour::Good {
+            self.until = None;
+        } else if is_switch {
+            self.boot(now);
+        }
     }
 
     pub fn crash(&mut self, now: u64) {
@@ -116,6 +132,10 @@ pub struct Host {
     /// Whether one of the agent's commands is in the log and not yet applied.
     pub is_waiting: bool,
     pub gaps: Option<Gaps>,
+    /// A host without this record declares no manifest, and reports no volumes.
+    pub system: Option<System>,
+    /// The starts, updates and stops that have yet to be checked.
+    pub performed: Vec<UnitAction>,
     /// The starts that have failed for one of the gaps.
     attempts: KnownAttempts,
     boots: u8,
@@ -135,6 +155,7 @@ pub struct Gaps {
 pub enum AgentStep {
     Idle,
     Propose(Command),
+    Offer(Hash, ManifestOrigin),
     Reboot,
 }
 
@@ -149,6 +170,8 @@ impl Host {
             is_dirty: true,
             is_waiting: false,
             gaps: None,
+            system: None,
+            performed: Vec::new(),
             attempts: KnownAttempts::default(),
             boots: 0,
             nonce: 0,
@@ -169,6 +192,17 @@ impl Host {
         self.agent_down_until = None;
         self.boots += 1;
         self.lose_lease();
+        self.system.iter_mut().for_each(System::boot);
+    }
+
+    pub fn system(&mut self) -> &mut System {
+        self.system.as_mut().expect("the hosts of this history declare manifests")
+    }
+
+    /// Stops the agent until the time `until`.
+    pub fn restart_agent(&mut self, until: u64) {
+        self.agent_down_until = Some(until);
+        self.system().start_agent();
     }
 
     pub fn lose_lease(&mut self) {
@@ -188,11 +222,14 @@ impl Host {
         self.guests.retain(|_, guest| guest.until.is_none_or(|at| at > now) || guest.advance(now));
     }
 
-    /// Runs one pass of the agent. `checks_quorum` is false only for a mutation.
-    pub fn run_agent(&mut self, state: &State, now: u64, checks_quorum: bool) -> AgentStep {
+    /// Runs one pass of the agent.
+    pub fn run_agent(&mut self, state: &State, disks: &mut Disks, now: u64, mutation: Mutation) -> AgentStep {
         self.is_dirty = false;
         let node = self.id;
         let Some(member) = state.nodes().get(&self.id) else { return AgentStep::Idle };
+        if state.absent().get(&node) == Some(&Absence::Away) {
+            return AgentStep::Propose(Command::Rejoin { host: fixture::lan_host(node), was_in: ClusterEpoch::FIRST });
+        }
         let boot = Hash::from_bytes([self.boots; 32]);
         let nonce = Nonce([self.nonce; 16]);
         let has_changed = self.gaps.is_some() && member.info.as_ref() != Some(&self.info(state));
@@ -203,13 +240,26 @@ impl Host {
             self.guests.retain(|_, guest| guest.unit.failover == Failover::Manual);
             return AgentStep::Propose(Command::Arm { node, expected: member.lease.epoch, nonce, machine: None });
         }
+        if let Some(system) = &mut self.system {
+            if let Some(from) = system.next_offer(node, state, mutation != Mutation::ForgetsManifestNumbers) {
+                return AgentStep::Offer(system.declared(), from);
+            }
+            system.remember_number(state);
+        }
+
         let attempts = self.attempts.clone();
-        let observed = Observed { armed: Some(member.lease.epoch), ..self.observe() };
+        let mut observed = Observed { armed: Some(member.lease.epoch), ..self.observe() };
+        self.observe_data(state, disks, &mut observed);
+        mutation.change_observation(node, state, &mut observed);
         let mut actions = reconcile::reconcile(node, state, &observed, &attempts);
         self.fail_starts(state, &mut actions);
+        let directories = disks.directories_on(node);
+        let has_returned = reconcile::should_report_return(node, state, &actions, &directories);
         for action in actions {
-            self.perform(action.change, now);
+            self.perform(action, disks, now);
         }
+
+        let checks_quorum = mutation != Mutation::RebootsWithoutQuorumCheck;
         let skips_check =
             || !checks_quorum && state.is_reboot_requested(node) && state.is_empty(node) && self.guests.is_empty();
         if reconcile::should_reboot(node, state, &[], &observed) || skips_check() {
@@ -217,7 +267,11 @@ impl Host {
         }
         // As on a real host, the report describes the units from before the actions.
         let (vms, tasks) = reconcile::report(node, state, &observed, &attempts);
-        if vms.is_empty() { AgentStep::Idle } else { AgentStep::Propose(Command::Report { node, vms, tasks }) }
+        let report = reconcile::report_hold(node, state, &observed)
+            .or_else(|| (!vms.is_empty()).then_some(Command::Report { node, vms, tasks }))
+            .or_else(|| self.system.as_ref().and_then(|_| reconcile::report_volumes(node, state, &directories)))
+            .or_else(|| has_returned.then_some(Command::ReturnNode { node }));
+        report.map_or(AgentStep::Idle, AgentStep::Propose)
     }
 
     fn info(&self, state: &State) -> NodeInfo {
@@ -225,6 +279,9 @@ impl Host {
         let labels = [("rack".to_owned(), rack(self.id).to_string())].into_iter().collect();
         let mut info =
             NodeInfo { hypervisors: vec![Hypervisor::Qemu], labels, ..NodeInfo::new(resources, "x86_64-linux") };
+        if self.system.is_some() {
+            info.capabilities = SHARED_STORAGE.iter().chain(&NEEDS).map(|need| need.parse().unwrap()).collect();
+        }
         if let Some((gaps, examined)) = self.gaps.as_ref().zip(state.runners_digest()) {
             info.capabilities = state.needs() - &gaps.needs;
             let unavailable =
@@ -259,8 +316,15 @@ impl Host {
         self.attempts.failed_generations = failed;
     }
 
-    fn perform(&mut self, change: UnitChange, now: u64) {
-        match change {
+    fn perform(&mut self, action: UnitAction, disks: &mut Disks, now: u64) {
+        match action.change.clone() {
+            UnitChange::RecordRunner(id, runner, choice, _) => {
+                let data = disks.open(&id, self.id).expect("only data has a history");
+                let history = data.history.as_ref();
+                assert!(history.is_none_or(|known| known.admits(&runner, choice)), "{history:?} refuses {runner}");
+                data.history = Some(RunnerHistory::following(history, &runner, choice));
+                self.is_dirty = true;
+            }
             UnitChange::StopVm(id) if self.guests.get(&id).is_some_and(|guest| guest.stage == Stage::Exited) => {
                 self.guests.remove(&id);
                 self.is_dirty = true;
@@ -270,20 +334,39 @@ impl Host {
                     guest.stage = Stage::Stopping;
                     guest.until = Some(now + STOP_MS);
                     guest.up_since = None;
+                    self.performed.push(action);
                 }
             }
-            UnitChange::StartVm(unit, ..)
+            UnitChange::StartVm(unit, _, volumes)
                 if self.guests.get(&unit.instance).is_none_or(|guest| guest.stage == Stage::Exited) =>
             {
+                if let Some((volumes, data)) = volumes.zip(disks.open(&unit.instance, self.id)) {
+                    data.since = Some(volumes.since);
+                }
                 self.guests.insert(unit.instance.clone(), RunningGuest::new(unit, now));
+                self.performed.push(action);
                 self.is_dirty = true;
             }
             UnitChange::UpdateVm(unit, _) => {
                 let guest = self.guests.get_mut(&unit.instance).expect("only a running unit is updated");
-                guest.unit = unit;
+                guest.update(unit, now);
+                self.performed.push(action);
                 self.is_dirty = true;
             }
             _ => {}
+        }
+    }
+
+    /// Adds what the host reads from the data of the instances that are placed on it.
+    fn observe_data(&self, state: &State, disks: &Disks, observed: &mut Observed) {
+        for NextUse { instance, runner, .. } in reconcile::next_uses(self.id, state) {
+            let Some(history) = disks.find(&instance, self.id).and_then(|data| data.history.as_ref()) else { continue };
+            observed.runner_histories.insert(instance.clone(), history.clone());
+
+            let directory = data_directory(&history.runner);
+            if directory != data_directory(&runner) {
+                observed.unused_directories.insert(instance, (runner, directory.to_owned()));
+            }
         }
     }
 

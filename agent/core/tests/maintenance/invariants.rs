@@ -43,6 +43,18 @@ pub enum Invariant {
     Prediction,
     /// An operation that nothing disturbs ends as its plan said.
     Plan,
+    /// An instance with data returns to an earlier runner only if someone has asked for that.
+    ForwardOnly,
+    /// An update leaves a data directory behind only after a user's command.
+    KeepsDirectories,
+    /// A failed update of a VM with data halts.
+    HaltsWithData,
+    /// No guest is stopped for an update that is then held.
+    HoldKeepsRunning,
+    /// A release that is new, or that someone has asked for, is not held and reaches the data.
+    HeldRightly,
+    /// The commands that `status` advises end a hold.
+    HoldResolves,
 }
 
 blixard_testkit::counters! {
@@ -65,6 +77,18 @@ blixard_testkit::counters! {
         pub checked_plans: u64,
         /// The instances that a checked plan has announced as down.
         pub planned_outages: u64,
+        pub restores: u64,
+        /// Manifests that hosts have offered, and that have stayed pending.
+        pub pending_manifests: u64,
+        /// Starts of an earlier runner that someone had asked for.
+        pub returns: u64,
+        pub earlier_runner_holds: u64,
+        pub directory_holds: u64,
+        /// Holds of an update for which the leader had decided to move the instance.
+        pub held_moves: u64,
+        pub resolved_holds: u64,
+        /// Releases that were due, and were seen to reach the data.
+        pub arrivals: u64,
     }
 }
 
@@ -107,7 +131,7 @@ pub struct Checker {
     pub timed_out: BTreeSet<InstanceId>,
 }
 
-fn vm_index(vm: &VmName) -> usize {
+pub fn vm_index(vm: &VmName) -> usize {
     usize::from(*vm != NAMES[0])
 }
 
@@ -152,6 +176,13 @@ impl Checker {
             awaits_api: false,
             timed_out: BTreeSet::new(),
         }
+    }
+
+    /// Follows a restore of the cluster to the state of which `earlier` was the checker.
+    pub fn go_back_to(&mut self, earlier: &Self) {
+        *self = Self { violation: self.violation.take(), counts: self.counts.clone(), ..earlier.clone() };
+        self.counts.restores += 1;
+        self.forget_probations();
     }
 
     pub fn require(&mut self, holds: bool, invariant: Invariant, what: impl FnOnce() -> String) {
@@ -318,8 +349,10 @@ impl Checker {
         let replica = |replica| InstanceId { vm: id.vm.clone(), replica };
         // A replica that has failed since then was not known to be down. One that was told to stop was.
         let was_stopped = |other: u16| {
-            placement(state, &replica(other))
-                .is_some_and(|placed| placed.stopping || !placed.replaced_runners.is_empty())
+            placement(state, &replica(other)).is_some_and(|placed| {
+                let was_updated_live = placed.in_place && placed.phase == InstancePhase::Running;
+                placed.stopping || (!placed.replaced_runners.is_empty() && !was_updated_live)
+            })
         };
         let ready =
             knowledge.up.iter().filter(|(other, is_ready)| *is_ready && *other != id.replica && !was_stopped(*other));
@@ -360,6 +393,12 @@ impl Checker {
             };
             if is_changed || is_retried {
                 self.rolled_back[vm] = None;
+            }
+            // A hold or another update policy begins the rollout again, with no replica on probation.
+            let is_held =
+                matches!(&appended.entry.command, Command::ReportHold { instance, .. } if instance.vm == *name);
+            let has_other_policy = appended.declared.is_some_and(|new| new[vm].policy != self.declared[vm].policy);
+            if is_changed || is_retried || is_held || has_other_policy {
                 self.probations.retain(|id, _| id.vm != *name);
             }
             if let Some(rollout) = state.rollout(name).filter(|rollout| rollout.phase == RolloutPhase::RollingBack) {

@@ -2,12 +2,15 @@
 
 use std::borrow::Cow;
 
+use blixard_core::reconcile::{NextUse, next_uses};
 use blixard_core::state::{RolloutPhase, StartBlocker, State};
 use blixard_model::command::{Command, Entry, RolloutStep, SchedulingDecision};
-use blixard_model::types::{Generation, InstanceId};
+use blixard_model::runner_history::{ChoiceNumber, RunnerHistory};
+use blixard_model::types::{Generation, InstanceId, NodeId};
+use blixard_model::unit::{Observed, UnitPhase};
 use blixard_testkit::sim::seeds::assert_violates;
 
-use super::history::{simulate, simulate_with_rules};
+use super::history::{simulate, simulate_with_data, simulate_with_rules};
 use super::invariants::{Invariant, free_cpus, placement};
 use super::releases::NAMES;
 
@@ -51,6 +54,18 @@ pub enum Mutation {
     RelocatesAll,
     /// A held instance starts at once.
     IgnoresStartOrder,
+    /// Hosts keep no history with the data, so they start any runner.
+    KeepsNoHistory,
+    /// A host offers a manifest that a restore has lost as a new one.
+    ForgetsManifestNumbers,
+    /// A host does not compare the data directories of two runners.
+    IgnoresDirectories,
+    /// A host reads the history only once it has begun to stop the guest.
+    StopsBeforeDeciding,
+    /// A host refuses every runner but the last one.
+    RefusesNewRunners,
+    /// `vm update` has no effect on a held VM.
+    IgnoresConfirmation,
 }
 
 impl Mutation {
@@ -61,7 +76,33 @@ impl Mutation {
                 let command = Command::BeginReboots { nodes: state.nodes().keys().copied().collect() };
                 Cow::Owned(Entry { command, ..entry.clone() })
             }
+            (Self::IgnoresConfirmation, Command::ControlRollout { vm, back: false })
+                if state.update_hold(vm).is_some() =>
+            {
+                let command = Command::SetVmRunning { name: vm.clone(), running: true };
+                Cow::Owned(Entry { command, ..entry.clone() })
+            }
             _ => Cow::Borrowed(entry),
+        }
+    }
+
+    /// Injects a bug into what `node` reads from the data of its instances.
+    pub fn change_observation(self, node: NodeId, state: &State, observed: &mut Observed) {
+        for NextUse { instance, runner, .. } in next_uses(node, state) {
+            let choice = state.runner_choice(&instance, &runner);
+            let is_running = observed.vms.get(&instance).is_some_and(|vm| vm.phase == UnitPhase::Running);
+            let history = observed.runner_histories.get_mut(&instance);
+            // With this history, the reconciler finds nothing to refuse or to record.
+            let blank = RunnerHistory::new(runner.clone(), choice);
+            match (self, history) {
+                (Self::KeepsNoHistory, _) => _ = observed.runner_histories.insert(instance, blank),
+                (Self::StopsBeforeDeciding, Some(history)) if is_running && history.runner != runner => {
+                    *history = blank
+                }
+                (Self::RefusesNewRunners, Some(history)) => history.choice.number = ChoiceNumber(choice.number.0 + 1),
+                (Self::IgnoresDirectories, _) => _ = observed.unused_directories.remove(&instance),
+                _ => {}
+            }
         }
     }
 
@@ -179,6 +220,25 @@ fn a_runner_that_runs_twice_is_detected() {
 #[test]
 fn replicas_that_stay_on_one_host_are_detected() {
     assert_detected(Mutation::NeverSpreads, Invariant::Spread);
+}
+
+#[test]
+fn an_earlier_release_on_newer_data_is_detected() {
+    for mutation in [Mutation::KeepsNoHistory, Mutation::ForgetsManifestNumbers] {
+        assert_violates(simulate_with_data, SEEDS, mutation, Invariant::ForwardOnly);
+    }
+}
+
+#[test]
+fn holds_that_are_missing_late_wrong_or_permanent_are_detected() {
+    for (mutation, expected) in [
+        (Mutation::IgnoresDirectories, Invariant::KeepsDirectories),
+        (Mutation::StopsBeforeDeciding, Invariant::HoldKeepsRunning),
+        (Mutation::RefusesNewRunners, Invariant::HeldRightly),
+        (Mutation::IgnoresConfirmation, Invariant::HoldResolves),
+    ] {
+        assert_violates(simulate_with_data, SEEDS, mutation, expected);
+    }
 }
 
 #[test]

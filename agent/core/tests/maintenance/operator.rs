@@ -46,13 +46,16 @@ impl World {
     }
 
     pub fn declare(&mut self) {
-        self.append(Command::OfferManifest { manifest: self.manifest(), from: ManifestOrigin::User(String::new()) });
+        let manifest = self.manifest();
+        self.catalogue(&manifest);
+        self.append(Command::OfferManifest { manifest, from: ManifestOrigin::User(String::new()) });
     }
 
     pub fn manifest(&self) -> Manifest {
         let vms = NAMES.iter().cloned().zip(self.declared.iter().map(super::releases::Declaration::spec));
         let mut manifest = Manifest::new(vms.collect()).expect("the VMs have different runners");
         manifest.cluster.scheduling = self.policy;
+        manifest.cluster.adopt = self.adopt;
         manifest
     }
 
@@ -143,7 +146,7 @@ impl World {
         self.submit(DrainKind::Reboot(order), &all, Command::BeginReboots { nodes: only.into_iter().collect() })
     }
 
-    fn crash_guest(&mut self, id: &InstanceId) {
+    pub fn crash_guest(&mut self, id: &InstanceId) {
         self.note(|| format!("{id} crashes"));
         for host in &mut self.hosts {
             if let Some(guest) = host.guests.get_mut(id).filter(|guest| guest.stage == Stage::Serving) {

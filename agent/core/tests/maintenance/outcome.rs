@@ -7,7 +7,7 @@ use blixard_model::command::InstancePhase;
 use blixard_model::types::InstanceId;
 
 use super::invariants::{Invariant, free_cpus, placement};
-use super::releases::NAMES;
+use super::releases::{NAMES, Storage};
 use super::rules::{is_allowed, is_deferred};
 use super::world::World;
 
@@ -98,7 +98,7 @@ impl World {
     /// Checks that no host has two more replicas of a VM than a host with free capacity.
     pub fn check_spread(&mut self) {
         let state = &self.state;
-        let movable = NAMES.iter().zip(self.declared).filter(|(_, vm)| !vm.has_volumes);
+        let movable = NAMES.iter().zip(self.declared).filter(|(_, vm)| vm.storage != Storage::Volumes);
         for (name, _) in movable {
             let nodes = || state.nodes().keys().copied();
             let most = nodes().map(|node| state.replicas_on(node, name)).max().unwrap_or_default();

@@ -2,13 +2,14 @@
 
 use blixard_testkit::sim::seeds::{Tracing, assert_coverage, assert_deterministic, check};
 
-use super::history::{simulate, simulate_plans, simulate_with_rules};
+use super::history::{simulate, simulate_plans, simulate_with_data, simulate_with_rules};
 use super::mutations::Mutation;
 
 /// Default number of seeds, across all shards.
 const SEEDS: u64 = 1_200;
 const SEEDS_WITH_RULES: u64 = 800;
 const SEEDS_WITH_PLANS: u64 = 400;
+const SEEDS_WITH_DATA: u64 = 400;
 
 fn run_shard(part: u64) {
     let count = |seed| check(simulate, seed).checker.counts;
@@ -60,6 +61,21 @@ mod with_plans {
     blixard_testkit::shard_tests!(run_shard);
 }
 
+mod with_data {
+    use super::{SEEDS_WITH_DATA, assert_coverage, check, simulate_with_data};
+
+    fn run_shard(part: u64) {
+        let count = |seed| check(simulate_with_data, seed).checker.counts;
+        assert_coverage(part, SEEDS_WITH_DATA, count, |all, seeds| {
+            let frequent = [all.restores, all.pending_manifests, all.returns, all.arrivals];
+            let holds = [all.earlier_runner_holds, all.directory_holds, all.resolved_holds];
+            frequent.iter().all(|count| *count > seeds / 5) && holds.iter().all(|count| *count > seeds / 50)
+        });
+    }
+
+    blixard_testkit::shard_tests!(run_shard);
+}
+
 #[test]
 fn invariants_hold_for_seeds_that_once_failed() {
     for seed in [91_057, 214_868, 330_993, 479_547] {
@@ -70,4 +86,5 @@ fn invariants_hold_for_seeds_that_once_failed() {
 #[test]
 fn same_seed_gives_the_same_trace() {
     assert_deterministic(|seed| simulate(seed, Mutation::None, Tracing::On).trace);
+    assert_deterministic(|seed| simulate_with_data(seed, Mutation::None, Tracing::On).trace);
 }

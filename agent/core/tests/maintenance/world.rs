@@ -2,23 +2,29 @@
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use blixard_core::predict::forecast::Forecast;
 use blixard_core::schedule::maintenance::admission::{InFlight, check_request};
 use blixard_core::schedule::maintenance::reboots;
 use blixard_core::schedule::{self, Clock, ClockMonitor, Pass};
-use blixard_core::state::State;
-use blixard_model::command::{Command, Entry};
-use blixard_model::manifest::SchedulingPolicy;
-use blixard_model::types::{NodeId, Term, Timestamp};
+use blixard_core::state::{RolloutPhase, State};
+use blixard_model::command::{Command, Entry, ManifestReply, Reply};
+use blixard_model::manifest::{AdoptionPolicy, Manifest, SchedulingPolicy};
+use blixard_model::types::{Hash, NodeId, Term, Timestamp};
 use blixard_testkit::fixture::{self, SEALED_KEY};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::History;
 
+use super::data::Disks;
+use super::holds::UpdateStops;
 use super::host::{AgentStep, Host};
+use super::intent::{Intent, ManifestEvent};
 use super::invariants::{Checker, Invariant, Knowledge};
 use super::mutations::Mutation;
 use super::releases::Declaration;
+use super::restores::Backup;
+use super::systems::System;
 
 /// The time from a host's failure until it counts as unreachable, and until its lease has certainly expired.
 const UNREACHABLE_MS: u64 = 3_000;
@@ -34,8 +40,20 @@ pub struct Appended {
     pub entry: Entry,
     /// What the cluster could know when the entry was appended.
     pub knowledge: Knowledge,
-    /// The operator's declarations, if the entry is a manifest.
+    /// The declarations that are current after the entry, if it is about a manifest and has been applied.
     pub declared: Option<[Declaration; 2]>,
+    /// The host whose agent waits for the entry.
+    sender: Option<NodeId>,
+    /// See [`ManifestEvent::is_repeated`].
+    is_repeated: bool,
+}
+
+/// A manifest that someone has built.
+#[derive(Clone)]
+pub struct BuiltManifest {
+    hash: Hash,
+    manifest: Arc<Manifest>,
+    pub declared: [Declaration; 2],
 }
 
 /// The state of a leader that lasts for one term.
@@ -60,17 +78,27 @@ pub struct World {
     pub hosts: Vec<Host>,
     pub declared: [Declaration; 2],
     pub policy: SchedulingPolicy,
+    pub adopt: AdoptionPolicy,
+    pub manifests: Vec<BuiltManifest>,
+    /// The number of releases that the history has built.
+    pub builds: usize,
+    pub disks: Disks,
+    pub backups: Vec<Arc<Backup>>,
+    pub intent: Intent,
+    pub update_stops: UpdateStops,
     pub checker: Checker,
     pub mutation: Mutation,
     /// True time, which is also every host's monotonic clock.
     pub now: u64,
     /// The leader's wall clock at true time 0.
     pub wall_offset: u64,
+    /// The highest value that `wall_offset` has had.
+    pub max_wall_offset: u64,
     pub trace: Option<String>,
     /// The work of one slice of the scheduler. Entries commit between slices.
     pub slice_budget: usize,
     log: VecDeque<Appended>,
-    applied: u64,
+    pub applied: u64,
     term: Term,
     leader: Leader,
     had_quorum: bool,
@@ -99,10 +127,18 @@ impl World {
             hosts: (1..=hosts).map(|id| Host::new(NodeId(id))).collect(),
             declared,
             policy: SchedulingPolicy::default(),
+            adopt: AdoptionPolicy::default(),
+            manifests: Vec::new(),
+            builds: 0,
+            disks: Disks::new(declared.map(|vm| vm.storage)),
+            backups: Vec::new(),
+            intent: Intent::default(),
+            update_stops: UpdateStops::default(),
             checker: Checker::new(declared),
             mutation: Mutation::None,
             now: 0,
             wall_offset: EPOCH_MS,
+            max_wall_offset: EPOCH_MS,
             trace: None,
             slice_budget: usize::MAX,
             log: VecDeque::new(),
@@ -142,6 +178,17 @@ impl World {
         Forecast::new(self.state.clone(), self.applied, Timestamp(self.wall_offset + self.now))
     }
 
+    /// Remembers that `manifest` has the operator's current declarations, and returns its hash.
+    pub fn catalogue(&mut self, manifest: &Manifest) -> Hash {
+        let hash = manifest.hash();
+        self.manifests.push(BuiltManifest { hash, manifest: manifest.clone().into(), declared: self.declared });
+        hash
+    }
+
+    fn built(&self, hash: Hash) -> &BuiltManifest {
+        self.manifests.iter().rfind(|built| built.hash == hash).expect("every manifest is catalogued")
+    }
+
     pub fn append(&mut self, command: Command) {
         let index = self.applied + self.log.len() as u64 + 1;
         if self.mutation != Mutation::IgnoresUnappliedEntries {
@@ -150,10 +197,21 @@ impl World {
         if command.is_decision() || matches!(command, Command::HaltReboots { why: Some(_) }) {
             self.leader.awaited = index;
         }
-        let declared = matches!(command, Command::OfferManifest { .. }).then_some(self.declared);
         let knowledge = self.checker.knowledge(&self.state, &self.hosts, &command, self.now);
         let entry = fixture::entry(command, self.term, Timestamp(self.wall_offset + self.now));
-        self.log.push_back(Appended { entry, knowledge, declared });
+        self.log.push_back(Appended { entry, knowledge, declared: None, sender: None, is_repeated: false });
+    }
+
+    /// Appends a command of a host's agent, which then waits for it.
+    fn propose(&mut self, host: usize, command: Command) {
+        self.check_hold_report(&command);
+        self.append(command);
+
+        let host = &mut self.hosts[host];
+        host.is_waiting = true;
+        let appended = self.log.back_mut().expect("the command was just appended");
+        appended.sender = Some(host.id);
+        appended.is_repeated = host.system.as_ref().is_some_and(System::has_seen_applied);
     }
 
     /// Submits a move or a restart, which the leader checks first.
@@ -170,23 +228,27 @@ impl World {
     }
 
     pub fn commit(&mut self) {
-        let appended = self.log.pop_front().expect("the log has an unapplied entry");
+        let mut appended = self.log.pop_front().expect("the log has an unapplied entry");
         self.applied += 1;
         let before = Checker::before(&self.state, &appended.entry.command);
+        let phase = self.controlled_phase(&appended.entry.command);
         let entry = self.mutation.change_entry(&self.state, &appended.entry);
         let outcome = self.state.apply(self.applied, entry.decided_in.unwrap_or(self.term), &entry);
         self.leader.in_flight.settle(self.applied);
         let refusal = outcome.answer.reply.refusal();
-        let declared = appended.declared;
-        self.note(|| match (declared, refusal) {
-            (Some(declared), _) => format!("declare {declared:?}"),
-            (_, Some(why)) => format!("{:?}: refused: {why}", appended.entry.command),
-            _ => format!("{:?}", appended.entry.command),
-        });
-        if refusal.is_none() {
-            self.checker.after(&self.state, &appended, before, self.now);
+        match (&outcome.answer.reply, &refusal) {
+            (Reply::Manifest { result, hash }, _) => self.follow_manifest(&mut appended, *result, *hash),
+            (_, Some(why)) => self.note(|| format!("{:?}: refused: {why}", appended.entry.command)),
+            _ => self.note(|| format!("{:?}", appended.entry.command)),
         }
-        let sender = appended.entry.command.required_sender();
+        if refusal.is_none() {
+            if let Command::ControlRollout { vm, back } = &appended.entry.command {
+                self.intent.follow_control(&self.state, vm, *back, phase);
+            }
+            self.checker.after(&self.state, &appended, before, self.now);
+            self.check_entry_for_holds(&appended.entry.command);
+        }
+        let sender = appended.sender;
         // Any change of a node can change the quorum that a host needs for its reboot.
         let concerns_all = self.state.rolling_reboot().is_some();
         for host in &mut self.hosts {
@@ -198,6 +260,40 @@ impl World {
         self.last_change = self.now;
     }
 
+    /// Returns the phase of the rollout that `command` starts or reverses.
+    fn controlled_phase(&self, command: &Command) -> Option<RolloutPhase> {
+        let Command::ControlRollout { vm, .. } = command else { return None };
+        self.state.rollout(vm).map(|rollout| rollout.phase)
+    }
+
+    /// Passes the reply to a command about the manifest `hash` to the checks and to the offering host.
+    fn follow_manifest(&mut self, appended: &mut Appended, result: ManifestReply, hash: Hash) {
+        let command = &appended.entry.command;
+        let declared = self.built(hash).declared;
+        self.note(|| match command {
+            Command::OfferManifest { from, .. } => format!("{from:?}: {result:?} {} {declared:?}", hash.short()),
+            _ => format!("{command:?}: {result:?} {} {declared:?}", hash.short()),
+        });
+        self.intent.follow_manifest(&ManifestEvent {
+            command,
+            hash,
+            result,
+            is_repeated: appended.is_repeated,
+            hosts: self.hosts.len(),
+            declared,
+            replaced: self.checker.declared,
+        });
+
+        if result == ManifestReply::Held {
+            self.checker.counts.pending_manifests += 1;
+        } else {
+            appended.declared = Some(declared);
+        }
+        if let Some(host) = self.hosts.iter_mut().find(|host| Some(host.id) == appended.sender) {
+            host.system().receive_reply(result, self.applied);
+        }
+    }
+
     /// Elects another leader. Of the unapplied entries, only the first `kept` survive.
     pub fn change_leader(&mut self, kept: usize) {
         self.note(|| "another leader".to_owned());
@@ -207,7 +303,7 @@ impl World {
         self.term = Term(self.term.0 + 1);
         self.last_change = self.now;
         for host in &mut self.hosts {
-            host.is_waiting = self.log.iter().any(|appended| appended.entry.command.required_sender() == Some(host.id));
+            host.is_waiting = self.log.iter().any(|appended| appended.sender == Some(host.id));
             host.is_dirty = true;
         }
     }
@@ -215,6 +311,7 @@ impl World {
     pub fn jump_clock(&mut self, by_ms: i64) {
         self.note(|| format!("the clock jumps by {by_ms} ms"));
         self.wall_offset = self.wall_offset.checked_add_signed(by_ms).unwrap();
+        self.max_wall_offset = self.max_wall_offset.max(self.wall_offset);
         self.leader.is_idle = false;
         self.last_change = self.now;
         self.checker.forget_probations();
@@ -255,12 +352,14 @@ impl World {
     }
 
     fn run_agent(&mut self, host: usize, random: &mut Random) {
-        let checks_quorum = self.mutation != Mutation::RebootsWithoutQuorumCheck;
-        match self.hosts[host].run_agent(&self.state, self.now, checks_quorum) {
+        let step = self.hosts[host].run_agent(&self.state, &mut self.disks, self.now, self.mutation);
+        self.check_guest_changes(host);
+        match step {
             AgentStep::Idle => {}
-            AgentStep::Propose(command) => {
-                self.hosts[host].is_waiting = true;
-                self.append(command);
+            AgentStep::Propose(command) => self.propose(host, command),
+            AgentStep::Offer(hash, from) => {
+                let manifest = Manifest::clone(&self.built(hash).manifest);
+                self.propose(host, Command::OfferManifest { manifest, from });
             }
             AgentStep::Reboot => {
                 self.checker.check_reboot(&self.state, self.hosts[host].id);
