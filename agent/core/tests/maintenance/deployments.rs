@@ -77,7 +77,7 @@ impl World {
                 self.declared[vm].release = self.build_release(behaviour + 8 * usize::from(uses_other_directory));
             }
             70..80 => {
-                self.declared[vm].release = self.manifests[random.index(self.manifests.len())].declared[vm].release
+                self.declared[vm].release = self.manifests[random.index(self.manifests.len())].declared[vm].release;
             }
             80..87 => self.declared[vm].policy = random.one_of(&POLICIES).unwrap(),
             87..94 => self.scale(vm, random),

@@ -316,6 +316,10 @@ impl Checker {
         }
         match up_since {
             Some(since) if report.phase == InstancePhase::Running => _ = self.up.insert(id.clone(), since),
+            // After a restore, a guest may serve with another runner than its placement has, and is about to be replaced.
+            _ if !state.absent().is_empty() && placement(state, id).is_some_and(|placed| !placed.keeps_running) => {
+                self.up.remove(id);
+            }
             // A change that needs no restart is reported as a start, while the guest keeps serving.
             since if since.as_ref() == self.up.get(id) => {}
             _ => _ = self.up.remove(id),

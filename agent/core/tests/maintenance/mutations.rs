@@ -97,7 +97,7 @@ impl Mutation {
             match (self, history) {
                 (Self::KeepsNoHistory, _) => _ = observed.runner_histories.insert(instance, blank),
                 (Self::StopsBeforeDeciding, Some(history)) if is_running && history.runner != runner => {
-                    *history = blank
+                    *history = blank;
                 }
                 (Self::RefusesNewRunners, Some(history)) => history.choice.number = ChoiceNumber(choice.number.0 + 1),
                 (Self::IgnoresDirectories, _) => _ = observed.unused_directories.remove(&instance),

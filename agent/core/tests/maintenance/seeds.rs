@@ -61,6 +61,14 @@ mod with_plans {
     blixard_testkit::shard_tests!(run_shard);
 }
 
+/// In these histories, a held guest was stopped outside the budget, and a repeated hold cancelled a rollback.
+#[test]
+fn invariants_hold_in_rare_histories_with_holds() {
+    for seed in [2_705, 3_718] {
+        check(simulate_with_data, seed);
+    }
+}
+
 mod with_data {
     use super::{SEEDS_WITH_DATA, assert_coverage, check, simulate_with_data};
 

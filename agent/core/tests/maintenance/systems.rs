@@ -12,9 +12,15 @@ struct Offer {
     is_activated: bool,
     /// Whether the cluster has replied to it as to an offer at boot, because too few hosts had switched back.
     has_waited: bool,
-    /// Whether the command in the log is that kind of offer.
-    is_waiting: bool,
-    is_sent: bool,
+    /// The kind of the command that was last sent.
+    sent: Option<OfferKind>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum OfferKind {
+    /// A switch back that too few hosts have made.
+    Waiting,
+    Final,
 }
 
 #[derive(Clone, Debug)]
@@ -72,7 +78,7 @@ impl System {
     }
 
     fn begin_offer(&mut self, is_activated: bool) {
-        self.offer = Some(Offer { is_activated, has_waited: false, is_waiting: false, is_sent: false });
+        self.offer = Some(Offer { is_activated, has_waited: false, sent: None });
     }
 
     pub fn remember_number(&mut self, state: &State) {
@@ -93,8 +99,8 @@ impl System {
 
         let must_wait = Rollback::of(state, node, declared).is_some_and(|rollback| rollback.waits());
         let previous = self.marker.filter(|_| offer.is_activated);
-        offer.is_waiting = previous.is_some() && must_wait;
-        if offer.is_waiting && offer.has_waited {
+        let kind = if previous.is_some() && must_wait { OfferKind::Waiting } else { OfferKind::Final };
+        if kind == OfferKind::Waiting && offer.has_waited {
             self.finish_offer(0);
             return None;
         }
@@ -104,16 +110,16 @@ impl System {
             (Some((_, index)), _) if !must_wait => index,
             _ => 0,
         };
-        offer.is_sent = true;
+        offer.sent = Some(kind);
         Some(ManifestOrigin::Host { node, activated: offer.is_activated, authority: false, carried, number })
     }
 
     /// Handles the reply to the offer at the log index `index`. A switch or a boot has discarded any earlier offer.
     pub fn receive_reply(&mut self, result: ManifestReply, index: u64) {
-        let Some(offer) = self.offer.as_mut().filter(|offer| offer.is_sent) else { return };
+        let Some(offer) = self.offer.as_mut().filter(|offer| offer.sent.is_some()) else { return };
         match result {
             // Hosts that are switched at the same time see each other only once their offers are recorded.
-            ManifestReply::Held if offer.is_waiting => offer.has_waited = true,
+            ManifestReply::Held if offer.sent == Some(OfferKind::Waiting) => offer.has_waited = true,
             ManifestReply::Held => self.finish_offer(0),
             _ => self.finish_offer(index),
         }
