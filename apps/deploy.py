@@ -22,6 +22,7 @@ from evaluation import Flake, build_systems
 from facts import Table, is_of_another_machine
 from history import read_current, read_history, record_author
 from lock import Locks
+from noted_releases import note_releases, recall_releases
 from outcome import errors_of, find_member, has_members, has_quorum, read_status, report, wait_for_status
 from overwrites import ask_about_uncommitted, refuse_overwrites, replaced_releases, show_uncommitted
 from preview import (
@@ -120,6 +121,7 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
     new = declared.read_json(member, manifests[member]) or {}
     history = read_history(member, status)
     current = read_current(hosts, history)
+    recall_releases(hosts, history, current)
     changed = changed_entries(current, new)
 
     removed = show_plan(member, manifests[member], status)
@@ -144,6 +146,7 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
     ask_about_uncommitted(authors)
     record_losses(losses)
     record_author(manifests, flake.checkout, vms=[])
+    note_releases(hosts, history, current, new, flake.checkout)
     for host, manifest in manifests.items():
         declared.forget_superseded(host, manifest)
 

@@ -97,8 +97,12 @@ def record_author(manifests: dict[Host, str], checkout: Checkout, vms: list[str]
         digest = host.read("hash the manifest", f"sha256sum {shlex.quote(manifest)} || true").partition(" ")[0]
         note = {"manifest": digest, "person": person(host.user), "revision": checkout.commit, "dirty": checkout.is_dirty,
                 "vms": vms}
-        # After --boot, the agent reads the note only at the next boot.
-        host.run("record the author", f"""
-            umask 022; mkdir -p {PurePosixPath(AUTHOR_NOTE).parent}
-            printf %s {shlex.quote(json.dumps(note))} > {AUTHOR_NOTE}.new; sync {AUTHOR_NOTE}.new
-            mv {AUTHOR_NOTE}.new {AUTHOR_NOTE}""")
+        write_note(host, "record the author", AUTHOR_NOTE, note)
+
+
+def write_note(host: Host, step: str, path: str, note: Table) -> None:
+    """Replaces a file durably, because after --boot it is read only at the next boot."""
+    host.run(step, f"""
+        umask 022; mkdir -p {PurePosixPath(path).parent}
+        printf %s {shlex.quote(json.dumps(note))} > {path}.new; sync {path}.new
+        mv {path}.new {path}""")

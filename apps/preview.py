@@ -118,7 +118,7 @@ def show_unused_directories(manifests: dict[Host, str], status: Table, vms: list
         if holds_updates:
             outcome = f"its update waits for `blixard vm update {vm}`, unless it returns to an earlier release"
         else:
-            outcome = "nothing holds that update until Blixard is upgraded on all hosts"
+            outcome = "nothing holds that update if it takes effect before the upgrade of Blixard is complete"
         print(printable(f"warning: {vm} would leave the data in {', '.join(sorted(paths))} behind; {outcome}"), flush=True)
     return sorted(unused)
 

@@ -17,6 +17,7 @@ from evaluation import Flake, build_parts, without_contexts
 from facts import Table
 from history import History, Release, read_current, read_history, record_author
 from lock import Locks
+from noted_releases import note_releases, recall_releases
 from outcome import errors_of, find_member, has_quorum, report
 from overwrites import ask_about_uncommitted, catch_up_hint, refuse_overwrites, replaced_releases, show_uncommitted
 from preview import ask_about_unused_directories, show_plan, show_unused_directories, warn_of_unlisted
@@ -39,6 +40,7 @@ def deploy_vms(hosts: list[Host], flake: Flake, locks: Locks, arguments: argpars
     try:
         system_manifest, deployed = read_system(hosts)
         old = require_current(hosts, history)
+        recall_releases(hosts, history, old)
         new, built = evaluate_and_build(flake, names, old, deployed)
     except NeedsFullDeployment as failure:
         # The difference may be a colleague's change, which a full deployment from this checkout would undo.
@@ -75,6 +77,7 @@ def deploy_vms(hosts: list[Host], flake: Flake, locks: Locks, arguments: argpars
     ask_about_repeats(repeated)
     ask_about_uncommitted(authors)
     record_author(manifests, flake.checkout, names)
+    note_releases(hosts, history, old, new, flake.checkout)
     for host in hosts:
         locks.check(host)
         declared.declare(host, manifests[host])

@@ -6,12 +6,14 @@ import os
 import shutil
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 from changes import describe_revisions
 from checkout import Checkout, person
 from evaluation import read_metadata
 from history import History, Release, read_history
 from local_host import LocalHostTest
+from noted_releases import note_releases, recall_releases
 from overwrites import catch_up_hint, refuse_overwrites, replaced_releases, show_uncommitted
 from remote import Failure
 
@@ -209,6 +211,21 @@ class Changes(CheckoutTest):
 
 
 class Records(LocalHostTest):
+    def test_a_release_that_a_restore_has_lost_is_recalled_while_its_vm_is_unchanged(self):
+        def history(**db):
+            return History({"releases": [{"vm": "db", "declared": db, "running": []}]})
+
+        def recalled(current):
+            restored = history()
+            recall_releases([self.host], restored, current)
+            return restored.declared["db"]
+
+        self.enterContext(mock.patch("noted_releases.NOTED_RELEASES", str(self.root / "releases.json")))
+        other_web = {"vms": CURRENT["vms"] | {"web": {"runners": ["2"]}}}
+        of_ben = mock.Mock(commit="b" * 40, is_dirty=False)
+        note_releases([self.host], history(revision="a" * 40, person="ann"), CURRENT, other_web, of_ben)
+        self.assertEqual([recalled(other_web), recalled(OLDER_DB)], [Release("a" * 40, False, "ann"), Release()])
+
     def test_only_a_cluster_without_a_quorum_is_deployed_without_its_records(self):
         self.program("blixard", """echo '{"message": "timeout"}'; exit 1""")
         status = {"nodes": [{}], "cluster": {"quorum": True}}
