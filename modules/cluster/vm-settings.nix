@@ -60,10 +60,10 @@ in
     description = ''
       How a change that requires a restart is applied to running replicas. "rolling" replaces them one at a time,
       and waits for each to become ready. If one does not, the update is rolled back, or only halted if the VM has
-      {option}`diskMiB`. "live" does the same, but a guest that shares its host's store and imports the guest
-      module is updated without a restart if only its system has changed. "onRestart" waits until the cluster
-      starts a replica again, as after {command}`blixard vm restart` or a failover; a guest's reboot or crash does
-      not count. "manual" waits for {command}`blixard vm update`. If null,
+      volumes, shared storage or directories of its host. "live" does the same, but a guest that shares its host's
+      store and has the guest module is updated without a restart if only its system has changed.
+      "onRestart" waits until the cluster starts a replica again, as after {command}`blixard vm restart` or a
+      failover; a guest's reboot or crash does not count. "manual" waits for {command}`blixard vm update`. If null,
       {option}`services.blixard.cluster.updatePolicy` applies.
     '';
   };

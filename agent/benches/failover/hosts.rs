@@ -183,7 +183,10 @@ impl Units for FakeUnits {
                 vms.insert(vm.instance.clone(), seen);
             }
             UnitChange::StopVm(instance) => _ = vms.remove(instance),
-            UnitChange::SetAside(..) | UnitChange::StartTask(_) | UnitChange::StopTask(_) => {}
+            UnitChange::SetAside(..)
+            | UnitChange::RecordRunner(..)
+            | UnitChange::StartTask(_)
+            | UnitChange::StopTask(_) => {}
             UnitChange::ReceiveVm(..) | UnitChange::DiscardVm(..) => unreachable!("no guest migrates"),
         }
         self.changes.send_modify(|count| *count += 1);

@@ -12,6 +12,7 @@ use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task};
 
 mod exits;
 mod health;
+mod held_updates;
 mod migration_orders;
 mod migrations;
 mod replication_orders;
@@ -19,6 +20,7 @@ mod reports;
 mod starts;
 
 pub use health::{ignore_advisory_checks, liveness_checks, readiness_checks};
+pub use held_updates::{NextUse, next_uses, report_hold};
 pub use migration_orders::migration_orders;
 use migrations::Verdict;
 pub use migrations::report_reception;
@@ -26,7 +28,8 @@ pub use replication_orders::replication_orders;
 pub use reports::report;
 pub use starts::starting;
 
-/// Returns the actions that make this node's units match its placements. Stops come before starts.
+/// Returns the actions that make this node's units match its placements. Stops come before starts, and a runner is
+/// recorded with the data before either.
 ///
 /// An instance that does not already run here is not started while absent members may be running it. An automatic
 /// instance is not started unless its epoch matches the fence's. `observed` must contain every instance for which this
@@ -34,6 +37,16 @@ pub use starts::starting;
 #[must_use]
 pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &KnownAttempts) -> Vec<UnitAction> {
     let mut actions = Vec::new();
+    let mut starts = Vec::new();
+
+    for (id, placement) in placements_here(node, state) {
+        let start = vm_start_or_update(state, id, placement, observed, attempts);
+        let is_up = held_updates::running_unit(id, observed).is_some_and(|unit| unit.runner == placement.unit.runner);
+        if start.is_some() || is_up {
+            actions.extend(held_updates::record(state, id, placement, observed));
+        }
+        starts.extend(start);
+    }
 
     for (id, vm) in &observed.vms {
         actions.extend(vm_stop(node, state, id, vm, observed, attempts));
@@ -42,9 +55,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
         actions.extend(task_stop(node, state, *id, unit));
     }
 
-    for (id, placement) in placements_here(node, state) {
-        actions.extend(vm_start_or_update(state, id, placement, observed, attempts));
-    }
+    actions.append(&mut starts);
     for (id, task) in tasks_here(node, state) {
         actions.extend(task_start(*id, task, observed, attempts));
     }
@@ -75,6 +86,11 @@ fn vm_stop(
         }
     }
 
+    let own = state.placement(id).filter(|placement| placement.node == node);
+    if own.is_some_and(|placement| placement.stopping && held_updates::hold(state, id, placement, observed).is_some()) {
+        return None;
+    }
+
     let reason = match placement_here(node, state, id) {
         None => Reason::NotPlacedHere,
         Some(placement) if has_other_failover(placement, vm) => Reason::FailoverChanged,
@@ -103,6 +119,7 @@ fn restarts_for_update(
         && vm.phase != UnitPhase::Inactive
         && may_start(state, placement, observed)
         && !updates_live(id, placement, vm, observed, attempts)
+        && held_updates::hold(state, id, placement, observed).is_none()
 }
 
 /// Returns the action that removes what is left of a task that has finished or is not placed here.
@@ -126,6 +143,7 @@ fn vm_start_or_update(
     if observed.disk_faults.contains_key(id)
         || observed.suspended.contains(id)
         || migrations::is_held(state, id, observed)
+        || held_updates::hold(state, id, placement, observed).is_some()
     {
         return None;
     }
@@ -393,6 +411,8 @@ pub enum Reason {
     FailoverChanged,
     /// Only limits, policy or generation differ.
     LimitsChanged,
+    /// The history of the instance's data lacks this runner, or its latest choice.
+    RunnerChosen,
     /// An operator has abandoned the volumes.
     GivenUp,
     /// The task has finished, and the cluster has recorded that.

@@ -16,6 +16,7 @@ use blixard_model::format;
 use blixard_model::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
 use blixard_model::network::Directory;
 use blixard_model::refusal::Refusal;
+use blixard_model::runner_history::{ChoiceNumber, NumberedManifest};
 use blixard_model::service::floating::Holder;
 use blixard_model::types::{
     Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, HostSlot, InstanceId, Level, NodeId, NodeName,
@@ -69,8 +70,10 @@ pub use storage::shared::STORAGE_IDS_SINCE;
 pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
+pub use workload::authors::{OtherRelease, Release, ReleaseRecord};
 pub use workload::default_check::CheckRecord;
 pub use workload::fencing::FencingRecord;
+pub use workload::held_updates::UpdateHold;
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
 pub use workload::manifests::{MAX_LISTED_MANIFESTS, ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;
@@ -110,6 +113,8 @@ pub struct State {
     rollouts: BTreeMap<VmName, Rollout>,
     /// The spec that each VM ran before its last rollout.
     previous_specs: BTreeMap<VmName, Packed<VmSpec>>,
+    /// Who has declared each VM, when, and from which revision.
+    releases: BTreeMap<VmName, Packed<ReleaseRecord>>,
     /// The rolling reboot in progress.
     rolling_reboot: Option<RollingReboot>,
     /// The last consistency check.
@@ -162,6 +167,9 @@ pub struct Cluster {
     pub service_addresses: BTreeMap<VmName, Ipv4Addr>,
     #[serde(default, with = "blixard_model::format::since_9")]
     pub floating: BTreeMap<Ipv4Addr, Holder>,
+    /// `None` until a manifest has been applied at feature level 12.
+    #[serde(default, with = "blixard_model::format::since_12")]
+    pub current_manifest: Option<NumberedManifest>,
 }
 
 /// The last id allocated of each kind. Ids start at 1 and are never reused.
@@ -172,6 +180,9 @@ pub struct Counters {
     pub task: u64,
     /// The highest generation of any removed instance. New instances start from it.
     pub generation_floor: Generation,
+    /// The highest number that a choice of runners is known to have had.
+    #[serde(default, with = "format::since_12")]
+    pub choice: ChoiceNumber,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -323,8 +334,7 @@ impl State {
             _ => {}
         }
         let is_bootstrapped = self.cluster.is_some() || matches!(entry.command, Command::Bootstrap { .. });
-        let reply =
-            if is_bootstrapped { self.dispatch(index, entry.at, &entry.command) } else { Err(Refusal::NoCluster) };
+        let reply = if is_bootstrapped { self.dispatch(index, entry) } else { Err(Refusal::NoCluster) };
         if reply.as_ref().is_ok_and(|reply| !reply.awaits_manifest_content()) {
             if let Command::Move { instance, to, .. }
             | Command::MoveVolumes { instance, to, .. }
@@ -367,6 +377,7 @@ impl State {
             shutdown: None,
             service_addresses: BTreeMap::new(),
             floating: BTreeMap::new(),
+            current_manifest: None,
         });
         self.dirty.cluster = true;
         self.admit(first, at)

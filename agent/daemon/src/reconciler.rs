@@ -17,17 +17,19 @@ use blixard_model::command::{Command, InstancePhase, TaskReport, TraceParent, Vm
 use blixard_model::network::Directory;
 use blixard_model::refusal::RefusalReason;
 use blixard_model::types::{Hash, InstanceId, NodeId};
-use blixard_model::unit::{CrashLoop, Observed, UnitChange, UnitPhase};
+use blixard_model::unit::{CrashLoop, Observed, UnitChange, UnitPhase, VmUnit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 mod attempts;
 pub mod cleanup;
+mod data_examination;
 pub mod failed_disks;
 mod firewalls;
 pub mod forced_stops;
 pub mod lease;
 pub mod liveness;
+mod manifest_number;
 pub mod manifest_offer;
 pub mod pulse;
 pub mod reboot;
@@ -45,6 +47,7 @@ mod volume_scan;
 
 use attempts::{Attempt, Attempts, Finished};
 use cleanup::{Cleanup, HasDeparted};
+use data_examination::DataExamination;
 use firewalls::FirewallWait;
 use forced_stops::ForcedStops;
 use lease::HeldLease;
@@ -139,6 +142,7 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, parts: Parts) {
         handle,
         units,
         attempts: Attempts::default(),
+        examined: DataExamination::default(),
         storage_ids: None,
         health_changes: checks.changes(),
         checks,
@@ -234,6 +238,8 @@ struct Plan {
 
 /// What the cluster does not know yet about this host.
 struct Reports {
+    /// See [`reconcile::report_hold`].
+    hold: Option<Command>,
     /// See [`reconcile::should_report_return`].
     has_returned: bool,
     vms: Vec<VmReport>,
@@ -255,6 +261,7 @@ struct Reconciler<U> {
     order: StartOrder,
     cleanup: Cleanup<U>,
     volumes: VolumeScanner<U>,
+    examined: DataExamination,
     /// The identities of the shared storage, as the launcher knows them.
     storage_ids: Option<BTreeMap<String, Hash>>,
     /// The health checks of the guests that declare them.
@@ -296,6 +303,7 @@ impl<U: Units> Reconciler<U> {
                         // The agent is shutting down.
                         return;
                     }
+                    self.examine_data(&mut observed).await;
                     self.step(&observed, has_scanned, &mut changing, &mut reporting);
 
                     if is_first {
@@ -366,6 +374,13 @@ impl<U: Units> Reconciler<U> {
         let starting = self.handle.read(|state, _| reconcile::starting(node, state, observed));
         self.starts.enforce(starting.unwrap_or_default(), observed, &self.units);
         Ok(())
+    }
+
+    /// Adds the histories of the instances' data to `observed`, and what their runners would leave behind.
+    async fn examine_data(&mut self, observed: &mut Observed) {
+        let node = self.handle.node();
+        let uses = self.handle.read(|state, _| reconcile::next_uses(node, state).collect());
+        self.examined = DataExamination::run(self.units.as_ref(), uses.unwrap_or_default(), observed).await;
     }
 
     /// Returns the delay after which the units must be observed again, even without a notification.
@@ -482,7 +497,8 @@ impl<U: Units> Reconciler<U> {
         }
 
         self.hold_back_starts(&mut actions, observed, &known);
-        let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
+        let is_prepared = |unit: &VmUnit| !self.examined.lacked_runner(&unit.instance) && self.units.is_prepared(unit);
+        let chosen = self.attempts.choose(actions, observed, is_prepared);
         self.resume_restart_counts(&chosen, observed);
 
         saved_files::pass_on(&self.handle, self.units.as_ref(), observed);
@@ -514,6 +530,7 @@ impl<U: Units> Reconciler<U> {
             actions.append(&mut reconcile::reconcile(node, state, observed, known));
             let has_returned =
                 volumes.is_some_and(|found| reconcile::should_report_return(node, state, &actions, found));
+            self.examined.hold_back(&mut actions, reconcile::next_uses(node, state));
             self.stops.hold_back(&mut actions, observed, &state.stop_delays(node), Instant::now());
             self.firewalls.hold_back(&mut actions, state, node);
 
@@ -521,7 +538,8 @@ impl<U: Units> Reconciler<U> {
                 .or_else(|| reconcile::report_volumes(node, state, volumes?));
             let reboot = RebootOrder::of(node, state, &raft_status.lagging, observed);
             let (vms, tasks) = reconcile::report(node, state, observed, known);
-            Plan { actions, reports: Reports { has_returned, vms, tasks, other }, reboot }
+            let hold = reconcile::report_hold(node, state, observed);
+            Plan { actions, reports: Reports { hold, has_returned, vms, tasks, other }, reboot }
         })
     }
 
@@ -550,9 +568,13 @@ impl<U: Units> Reconciler<U> {
 
     /// Returns the most urgent of the `reports`. A later pass sends the others.
     fn choose_report(&mut self, reports: Reports, has_scanned: bool) -> Option<Command> {
-        let Reports { has_returned, vms, tasks, other } = reports;
+        let Reports { hold, has_returned, vms, tasks, other } = reports;
         let node = self.handle.node();
 
+        // A guest that keeps running is out of its service until the cluster knows that.
+        if hold.is_some() {
+            return hold;
+        }
         if has_returned {
             return Some(Command::ReturnNode { node });
         }

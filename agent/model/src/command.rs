@@ -11,11 +11,13 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
+use crate::author::Author;
 use crate::fence::Suspension;
 use crate::format::{self, Unreadable};
 use crate::manifest::{LiveMode, Manifest, VmSpec};
 use crate::migration;
 use crate::replication::{CopyReport, StandbyDecision};
+use crate::runner_history::{ChoiceNumber, HoldReport};
 use crate::service::floating;
 use crate::types::{
     Address, Attempt, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId,
@@ -407,6 +409,9 @@ pub enum Command {
     OfferManifestHash {
         hash: Hash,
         from: ManifestOrigin,
+        /// The person is that of the audit action, if the request has one.
+        #[serde(default, with = "format::since_12")]
+        author: Author,
     },
     /// Lists the parts of the manifest `hash`, after an offer has found it unknown.
     ListManifestParts {
@@ -449,6 +454,13 @@ pub enum Command {
     DeleteSavedFiles {
         instance: InstanceId,
     },
+    /// Reports that a node does not start the runner of a placement on the instance's data.
+    ReportHold {
+        node: NodeId,
+        instance: InstanceId,
+        generation: Generation,
+        report: Box<HoldReport>,
+    },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]
     UpgradeProbe {
@@ -485,9 +497,23 @@ pub enum ManifestOrigin {
         /// that manifest is still current, an earlier manifest replaces it.
         #[serde(default, with = "format::since_2")]
         carried: u64,
+        /// The number under which the host has last seen this manifest current; 0 for never. It orders the manifests
+        /// that a restore has lost.
+        #[serde(default, with = "format::since_12")]
+        number: ChoiceNumber,
     },
     /// A user who applied the manifest. The text names the user and the host.
     User(String),
+}
+
+impl ManifestOrigin {
+    /// Returns the number under which the source has last seen its manifest current, or 0.
+    pub fn number(&self) -> ChoiceNumber {
+        match self {
+            Self::Host { number, .. } => *number,
+            Self::User(_) => ChoiceNumber::default(),
+        }
+    }
 }
 
 impl Entry {

@@ -3,6 +3,7 @@
 //! It also has the rules that a host follows without the replicated state: those of the [`fence`] and of [`replication`].
 //! Like `blixard-core`, it uses no clock, randomness or IO.
 
+pub mod author;
 pub mod command;
 pub mod fence;
 pub mod firewall;
@@ -14,6 +15,7 @@ pub mod migration;
 pub mod network;
 pub mod refusal;
 pub mod replication;
+pub mod runner_history;
 pub mod service;
 pub mod types;
 pub mod unit;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{MAX_MESSAGE_CHARS, Reply};
 use crate::format::{MinLevel, VALUES_SINCE};
 use crate::manifest::Violation;
+use crate::runner_history::RUNNER_HISTORY_SINCE;
 use crate::types::{
     Address, Availability, ClusterEpoch, ClusterId, Exit, Generation, InstanceId, Level, NodeEpoch, NodeId, NodeName,
     PublicKey, StorePath, TaskId, TaskName, Term, TokenId, UserName, VmName,
@@ -177,6 +178,7 @@ pub enum Refusal {
     Copy { instance: InstanceId, why: CopyRefusal },
     Migration { instance: InstanceId, why: MigrationRefusal },
     AntiAffinity { instance: InstanceId, other: InstanceId, node: NodeRef },
+    UpdateGoesBack { vm: VmName },
 }
 
 /// A node's id, and its name if the node is a member.
@@ -225,7 +227,10 @@ impl Refusal {
 impl MinLevel for Refusal {
     /// A variant that is added after the release of level 7 must return its own level here.
     fn since(&self) -> Level {
-        VALUES_SINCE
+        match self {
+            Self::UpdateGoesBack { .. } => RUNNER_HISTORY_SINCE,
+            _ => VALUES_SINCE,
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::format;
 use crate::manifest::DiskLimits;
 use crate::migration::Mobility;
+use crate::runner_history::{DataPlace, RunnerChoice, RunnerHistory};
 use crate::types::{
     AddressRange, Attempt, CheckTimings, Exit, ExitCause, Failover, Generation, HealthCheck, InstanceId, NodeEpoch,
     RestartPolicy, StorePath, TaskId,
@@ -331,6 +332,10 @@ pub struct Observed {
     pub holds: BTreeMap<InstanceId, Attempt>,
     /// Whether the installed runners can migrate. Only QEMU's are listed.
     pub mobility: BTreeMap<InstanceId, Mobility>,
+    /// The runners that have used the data of the instances that are placed here.
+    pub runner_histories: BTreeMap<InstanceId, RunnerHistory>,
+    /// The instances whose next runners would no longer use a data directory, each with that runner and the directory.
+    pub unused_directories: BTreeMap<InstanceId, (StorePath, String)>,
 }
 
 /// Why a hypervisor has paused its guest at a write.
@@ -405,6 +410,8 @@ pub enum UnitChange {
     DiscardVm(InstanceId, Attempt),
     /// Move the volumes created by this generation aside, to make way for new ones.
     SetAside(InstanceId, Generation),
+    /// Add the runner to the history of the instance's data. Fail, and change nothing, unless that admits it.
+    RecordRunner(InstanceId, StorePath, RunnerChoice, DataPlace),
     StopTask(TaskId),
     StartTask(TaskUnit),
 }
@@ -422,6 +429,7 @@ impl UnitChange {
             Self::ReceiveVm(..) => "receive",
             Self::DiscardVm(..) => "discard",
             Self::SetAside(..) => "set aside",
+            Self::RecordRunner(..) => "record runner",
         }
     }
 }

@@ -95,6 +95,7 @@ problem_codes! {
     SecretRotationIncomplete = "secret-rotation-incomplete", Error;
     UpdateHalted = "update-halted", Error;
     UpdateRolledBack = "update-rolled-back", Error;
+    UpdateHeld = "update-held", Error;
     UpdateBlocked = "update-blocked", Error;
     UpdateWaiting = "update-waiting", Notice;
     DrainBlocked = "drain-blocked", Error;

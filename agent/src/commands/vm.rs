@@ -218,8 +218,8 @@ Examples:
     /// The instances are rolled back one at a time, in the same way as they are updated. Volumes keep their current
     /// data, unless --volumes is given. The rollback stays in effect until the VM's runners, resources or checks
     /// change, or you run `blixard vm update`. If the previous configuration has no root volume, the guest runs without
-    /// that data, which is kept for the next update. If an update is held because the declared configuration is older
-    /// than the data, this command starts that configuration.
+    /// that data, which is kept for the next update. If an update is held because the data has moved on from the
+    /// declared configuration, this command starts that configuration.
     #[command(after_long_help = "\
 Examples:
   blixard vm rollback web")]

@@ -137,10 +137,11 @@ fn reboots(reboots: &proto::Reboots) -> String {
 }
 
 fn rollout(rollout: &proto::Rollout) -> String {
-    let proto::Rollout { vm, replicas, ready, waiting_for, .. } = rollout;
+    let proto::Rollout { vm, replicas, ready, waiting_for, reason, .. } = rollout;
     let wait = if waiting_for.is_empty() { String::new() } else { format!("; waiting for {waiting_for}") };
     let so_far = format!("{ready} of {replicas} ready{wait}");
     match rollout.state() {
+        Some(RolloutPhase::Waiting) if !reason.is_empty() => format!("update pending: {reason}"),
         Some(RolloutPhase::Waiting) => format!("update pending; start it with `blixard vm update {vm}`"),
         Some(RolloutPhase::OnRestart) => {
             format!("instances are updated when they restart ({so_far})")

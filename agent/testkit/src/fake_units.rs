@@ -1,5 +1,6 @@
 //! In-memory units that record the requested changes and simulate what runs on a host.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
@@ -9,7 +10,8 @@ use blixard_host::nix::NixError;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, Units, UnitsError};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::command::VolumeDirectory;
-use blixard_model::types::{Exit, Generation, StorePath};
+use blixard_model::runner_history::{DataPlace, RunnerHistory};
+use blixard_model::types::{Exit, Generation, InstanceId, StorePath};
 use blixard_model::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitChange, UnitPhase, Usage, VmUnit};
 use tokio::sync::watch;
 
@@ -44,6 +46,8 @@ pub struct FakeUnitsState {
     pub power_off_calls: usize,
     /// The volume directories that the host reports.
     pub directories: Vec<VolumeDirectory>,
+    /// The runners that have used the data of each instance.
+    pub runner_histories: BTreeMap<InstanceId, RunnerHistory>,
     /// When a volume directory was last added or removed.
     pub directories_changed_at: Option<SystemTime>,
     /// How often the agent has passed on a listing of the cluster's runners.
@@ -88,6 +92,10 @@ impl Units for FakeUnits {
         runner.as_str().contains("bridged")
     }
 
+    async fn runner_histories(&self, _: BTreeMap<InstanceId, DataPlace>) -> BTreeMap<InstanceId, RunnerHistory> {
+        self.state().runner_histories.clone()
+    }
+
     fn is_prepared(&self, _unit: &VmUnit) -> bool {
         false
     }
@@ -109,12 +117,18 @@ impl Units for FakeUnits {
             }
         }
         let mut state = self.state();
+        if let UnitChange::RecordRunner(instance, runner, choice, _) = change {
+            let history = RunnerHistory::following(state.runner_histories.get(instance), runner, *choice);
+            state.runner_histories.insert(instance.clone(), history);
+            return Ok(());
+        }
         let operation = change.operation();
         let broken = state.broken.clone();
         let name = match change {
-            UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) | UnitChange::DiscardVm(instance, _) => {
-                instance.to_string()
-            }
+            UnitChange::StopVm(instance)
+            | UnitChange::SetAside(instance, _)
+            | UnitChange::RecordRunner(instance, ..)
+            | UnitChange::DiscardVm(instance, _) => instance.to_string(),
             UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) | UnitChange::ReceiveVm(unit, ..) => {
                 unit.instance.to_string()
             }
@@ -143,7 +157,7 @@ impl Units for FakeUnits {
                 let phase = UnitPhase::Running;
                 vms.insert(instance, ObservedVm { phase, installed: Some(unit), restarts: 0, last_exit: None });
             }
-            UnitChange::SetAside(..) => {}
+            UnitChange::SetAside(..) | UnitChange::RecordRunner(..) => {}
             UnitChange::StopTask(task) => drop(tasks.remove(&task)),
             UnitChange::StartTask(unit) => {
                 let phase = UnitPhase::Running;

@@ -5,6 +5,7 @@ use blixard_model::command::{
     TaskReport, TaskSpec, VmReport,
 };
 use blixard_model::manifest::Manifest;
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{
     Availability, ClientId, ClusterEpoch, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole,
     Nonce, PublicKey, Resources, RotationStep, SecretId, SecretIds, TaskId, Term, Timestamp, TokenId,
@@ -34,7 +35,13 @@ pub const MANIFEST: &str = r#"{ "version": 1, "vms": {
 pub fn offer(manifest: Manifest) -> Command {
     Command::OfferManifest {
         manifest,
-        from: ManifestOrigin::Host { node: NodeId(1), activated: true, authority: false, carried: 0 },
+        from: ManifestOrigin::Host {
+            node: NodeId(1),
+            activated: true,
+            authority: false,
+            carried: 0,
+            number: ChoiceNumber::default(),
+        },
     }
 }
 

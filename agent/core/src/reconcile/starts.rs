@@ -82,7 +82,14 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
             why.map(|why| format!("restarting for an update: {why}"))
         }
     };
-    let reason = if observed.slow.contains(id) {
+    let is_later = |vm: &ObservedVm| {
+        vm.installed
+            .as_ref()
+            .is_some_and(|unit| unit.generation > placement.unit.generation && unit.runner != placement.unit.runner)
+    };
+    let reason = if vm.is_some_and(is_later) {
+        "the guest keeps a runner that was deployed after the restored state; hint: deploy again".to_owned()
+    } else if observed.slow.contains(id) {
         slow_start(timeout(id, &placement.unit, observed), unready.as_deref())
     } else {
         let last_end =

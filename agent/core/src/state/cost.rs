@@ -29,7 +29,7 @@ impl State {
         match command {
             // These activate a manifest that is stored in the state.
             Command::AcceptManifest { .. } | Command::RollBackManifest { .. } => true,
-            Command::OfferManifestHash { hash, from } => self.is_offer_expensive(*hash, from),
+            Command::OfferManifestHash { hash, from, .. } => self.is_offer_expensive(*hash, from),
             // An offer is compared with all VMs, and with all pending manifests.
             Command::OfferManifest { manifest, .. } => {
                 let new = manifest.vms.values().map(replicas_cost);
@@ -39,6 +39,7 @@ impl State {
             Command::SetVmRunning { name: vm, .. }
             | Command::RemoveVm { name: vm }
             | Command::ControlRollout { vm, .. } => is_too_much([of_vm(vm)]),
+            Command::ReportHold { instance, .. } => is_too_much([of_vm(&instance.vm)]),
             Command::Place { instance, .. } | Command::Unplace { instance, .. } => {
                 is_too_much([self.instance_cost(&instance.vm)])
             }

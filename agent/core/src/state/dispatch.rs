@@ -1,6 +1,6 @@
 //! Passes each command to the method that applies it.
 
-use blixard_model::command::{Command, Reply};
+use blixard_model::command::{Command, Entry, Reply};
 use blixard_model::refusal::Refusal;
 use blixard_model::replication::Handover;
 use blixard_model::types::{Attempt, Timestamp};
@@ -16,7 +16,9 @@ pub(super) struct Stamp {
 }
 
 impl State {
-    pub(super) fn dispatch(&mut self, index: u64, at: Timestamp, command: &Command) -> Result<Reply, Refusal> {
+    pub(super) fn dispatch(&mut self, index: u64, entry: &Entry) -> Result<Reply, Refusal> {
+        let Entry { at, ref command, .. } = *entry;
+        let author = &self.author_of(entry);
         let attempt = self.attempt_at(index);
         let stamp = Stamp { attempt, at };
         match command {
@@ -29,18 +31,18 @@ impl State {
                 reply.inspect(|_| self.record_secrets(*node, *secrets)).inspect(|_| self.record_boot(*node, *boot, at))
             }
             Command::SetNodeAlive { node, alive } => self.set_node_alive(*node, *alive, at),
-            Command::OfferManifest { manifest, from } => self.offer_manifest(index, manifest, from, at),
-            Command::OfferManifestHash { hash, from } => self.offer_manifest_hash(index, *hash, from, at),
+            Command::OfferManifest { manifest, from } => self.offer_manifest(index, manifest, from, author, at),
+            Command::OfferManifestHash { hash, from, .. } => self.offer_manifest_hash(index, *hash, from, author, at),
             Command::ListManifestParts { hash, parts, .. } => Ok(self.list_manifest_parts(*hash, parts, at)),
             Command::PutManifestPart { hash, bytes } => Ok(self.put_manifest_part(*hash, bytes, at)),
-            Command::AcceptManifest { node } => self.accept_manifest(index, *node, at),
-            Command::RollBackManifest { from } => self.roll_back_manifest(index, from, at),
+            Command::AcceptManifest { node } => self.accept_manifest(index, *node, author, at),
+            Command::RollBackManifest { from } => self.roll_back_manifest(index, from, author, at),
             Command::Report { node, vms, tasks } => self.report(*node, vms, tasks, at),
             Command::RunTask(spec) => self.run_task(spec, at),
             Command::Place { instance, node, generation } => self.place(instance, *node, *generation, at, attempt),
             Command::Unplace { instance, generation, to } => self.unplace(instance, *generation, *to, at),
             Command::PlaceTask { task, node } => self.place_task(*task, *node, at),
-            Command::PutVm { name, spec, running, must } => self.put_vm(name, spec, *running, *must, at),
+            Command::PutVm { name, spec, running, must } => self.put_vm(name, spec, *running, *must, author, at),
             Command::SetVmRunning { name, running } => self.set_vm_running(name, *running, at),
             Command::RemoveVm { name } => self.remove_vm(name, at),
             Command::RaiseLevel { level } => self.raise_level(*level),
@@ -53,7 +55,7 @@ impl State {
             Command::Rejoin { host, was_in } => self.rejoin_by_secret(host, *was_in),
             Command::ReturnNode { node } => self.return_node(*node, at),
             Command::CreateToken { token, secret, ttl_ms, role } => {
-                self.create_token(*token, *secret, *ttl_ms, *role, at)
+                self.create_token(*token, *secret, *ttl_ms, *role, &author.person, at)
             }
             Command::RevokeToken { token } => self.revoke_token(*token, at),
             Command::RedeemToken { token, secret, expires, host, was_in } => {
@@ -80,6 +82,9 @@ impl State {
             Command::ReportVolumes { node, directories } => {
                 self.report_volumes(*node, directories).inspect(|_| self.adopt_newer_volumes(at))
             }
+            Command::ReportHold { node, instance, generation, report } => {
+                self.report_hold(*node, instance, *generation, report, at)
+            }
             Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
             Command::ControlRollout { vm, back: true } => self.roll_back(vm, at),
             Command::ControlRollout { vm, back: false } => self.resume_rollout(vm, at),
@@ -91,7 +96,7 @@ impl State {
             Command::RemoveTask { task } => self.remove_task(*task),
             Command::ExpireTask { task } => self.expire_task(*task, at),
             Command::SaveFiles { node, instance, saved } => self.save_files(*node, instance, saved),
-            Command::AddUser { name, user } => self.add_user(name, user),
+            Command::AddUser { name, user } => self.add_user(name, user, &author.person),
             Command::RemoveUser { name } => self.remove_user(name),
             Command::RecordAction => Ok(Reply::Done),
             Command::AcceptDowntime { node, downtime } => Ok(self.accept_downtime(*node, downtime)),

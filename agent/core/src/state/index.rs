@@ -520,7 +520,7 @@ impl Indexes {
             && let Some(spec) = desired
         {
             if let Some(placement) = placement {
-                let awaits_update = rollout.is_some_and(|rollout| rollout.holds_back(replica_phase));
+                let awaits_update = rollout.is_some_and(|rollout| rollout.holds_back(instance));
                 is_outdated = !placement.stopping
                     && (must_evacuate
                         || instance.should_move_for_crash_loop()

@@ -1,6 +1,7 @@
 use blixard_model::command::{
     InstancePhase, MAX_MESSAGE_CHARS, ManifestOrigin, ManifestReply, Presence, TaskPhase, TaskSpec, VmReport,
 };
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Exit, StorePath};
 use proptest::prelude::*;
 
@@ -150,7 +151,8 @@ fn a_redeclared_vm_never_reuses_a_generation() {
 }
 
 fn offer(fixture: &mut Fixture, vms: &[(&str, VmSpec)], activated: bool, authority: bool) -> Option<ManifestReply> {
-    let from = ManifestOrigin::Host { node: NodeId(1), activated, authority, carried: 0 };
+    let from =
+        ManifestOrigin::Host { node: NodeId(1), activated, authority, carried: 0, number: ChoiceNumber::default() };
     result_of(&fixture.propose(Command::OfferManifest { manifest: manifest(vms), from }))
 }
 
@@ -163,7 +165,13 @@ fn a_rollback_by_three_hosts_is_applied_once_and_a_late_offer_stays_pending() {
     let mut fixture = Fixture::of_nodes(3);
     let [old, new, newest] = [1, 2, 3].map(|replicas| [("web", vm("web", replicas))]);
     let mut switch = |node, vms: &[(&str, VmSpec)], declared_at| {
-        let from = ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: declared_at };
+        let from = ManifestOrigin::Host {
+            node: NodeId(node),
+            activated: true,
+            authority: false,
+            carried: declared_at,
+            number: ChoiceNumber::default(),
+        };
         let reply = fixture.propose(Command::OfferManifest { manifest: manifest(vms), from });
         (result_of(&reply).unwrap(), fixture.index)
     };
@@ -186,7 +194,13 @@ fn with_most_hosts_adoption_a_new_manifest_waits_for_a_majority_or_an_operator()
         manifest
     };
     let mut offer = |node, replicas| {
-        let from = ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: 0 };
+        let from = ManifestOrigin::Host {
+            node: NodeId(node),
+            activated: true,
+            authority: false,
+            carried: 0,
+            number: ChoiceNumber::default(),
+        };
         result_of(&fixture.propose(Command::OfferManifest { manifest: with(replicas), from })).unwrap()
     };
     assert_eq!(offer(1, 1), ManifestReply::Applied, "the first manifest is applied");

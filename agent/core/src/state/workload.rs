@@ -1,10 +1,13 @@
 //! Workload state: manifests, VMs, instances, placements, rollouts and tasks.
 
 pub(super) mod addresses;
+pub(super) mod authors;
+pub(super) mod choices;
 pub(super) mod default_check;
 mod equivalent_runners;
 pub(super) mod fencing;
 pub(super) mod health;
+pub(super) mod held_updates;
 pub(super) mod instance;
 mod inventories;
 pub(super) mod manifest_contents;

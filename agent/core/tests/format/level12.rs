@@ -1,12 +1,17 @@
-//! Golden encoding of level 12: root volumes, advisory checks, and saved files that outlive their instance.
+//! Golden encoding of level 12: root volumes, advisory checks, held updates, and saved files that outlive their instance.
 
+use blixard_model::author::{Author, Revision};
+use blixard_model::command::{AuditAction, Request, User};
 use blixard_model::command::{CheckFinding, Command, Entry, InstancePhase, ManifestOrigin, SavedFiles, VmReport};
-use blixard_model::format::level_of;
+use blixard_model::format::{encode_row, level_of};
 use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::runner_history::{ChoiceNumber, HoldCause, HoldReport};
+use blixard_model::types::{ClientId, Hash, Timestamp, TokenId, UserRole};
 use blixard_model::types::{Generation, Hypervisor, InstanceId, Level, NodeId};
+use blixard_model::unit::VmUnit;
 use blixard_testkit::samples::{TERM, entry, samples};
 
-use super::assert_golden_encoding;
+use super::{assert_golden_encoding, plain_report};
 
 const NODE: NodeId = NodeId(1);
 
@@ -40,18 +45,50 @@ fn place(name: &str) -> Entry {
 }
 
 fn report(name: &str, phase: InstancePhase, finding: Option<CheckFinding>) -> Entry {
-    let report = VmReport {
-        instance: id(name),
-        generation: Generation(1),
-        phase,
-        restarts: 0,
-        message: String::new(),
-        ends: 0,
-        last_exit: None,
-        mobility: None,
-        finding: finding.map(Box::new),
-    };
+    let report = VmReport { finding: finding.map(Box::new), ..plain_report(name, phase) };
     entry(Command::Report { node: NODE, vms: vec![report], tasks: Vec::new() })
+}
+
+/// Returns entries that record the author of a manifest, and the creator of a user and of a token.
+fn authored() -> Vec<Entry> {
+    let deployed = manifest(&[("web", plain("web2"))]);
+    let hash = deployed.hash();
+    let bytes = encode_row(&deployed);
+    let vms = ["web".parse().unwrap()].into();
+    let author = Author { revision: Revision::parse("3849b1c52e-dirty"), vms, ..Author::default() };
+    let offer = Command::OfferManifestHash { hash, from: ManifestOrigin::User("ada".to_owned()), author };
+    let user = User {
+        role: UserRole::Viewer,
+        certificate: Hash::of(b"certificate"),
+        password: Hash::of(b"password"),
+        expires: Timestamp(9),
+        vms: <_>::default(),
+        creator: String::new(),
+    };
+
+    let commands = [
+        offer.clone(),
+        Command::ListManifestParts { hash, parts: vec![Hash::of(&bytes)], level: Level::OLDEST },
+        Command::PutManifestPart { hash, bytes },
+        offer,
+        Command::AddUser { name: "bob".parse().unwrap(), user },
+        Command::CreateToken { token: TokenId(1), secret: Hash::of(b"secret"), ttl_ms: 60_000, role: None },
+    ];
+    let mut entries = Vec::new();
+    for (sequence, command) in (1..).zip(commands) {
+        let action = Some(Box::new(AuditAction { user: "ada".to_owned(), ..AuditAction::default() }));
+        let request = Request { action, ..Request::new(ClientId(12), sequence, 0, 1000) };
+        entries.push(Entry { request: Some(request), ..entry(command) });
+    }
+    entries
+}
+
+fn hold(name: &str) -> Entry {
+    let data_runner = plain("newer").runners.remove(0);
+    let running = Some(VmUnit::new(id(name), data_runner.clone()));
+    let report =
+        HoldReport { cause: HoldCause::EarlierRunner, data_runner, data_number: ChoiceNumber(1 << 50), running };
+    entry(Command::ReportHold { node: NODE, instance: id(name), generation: Generation(1), report: Box::new(report) })
 }
 
 #[test]
@@ -72,11 +109,12 @@ fn level_12_encoding_is_stable() {
         apply(&[("db", db), ("web", checked("web"))]),
         report("old-0", InstancePhase::Stopped, None),
         entry(Command::DeleteSavedFiles { instance: id("gone-0") }),
+        hold("db-0"),
     ];
     let is_setup =
         |entry: &Entry| matches!(entry.command, Command::Bootstrap { .. } | Command::RegisterNode { node: NODE, .. });
-    let entries: Vec<_> = samples().into_iter().filter(is_setup).take(2).chain(added).collect();
-    assert_golden_encoding(include_str!("golden/12.txt"), Level(12), 0, &entries);
+    let entries: Vec<_> = samples().into_iter().filter(is_setup).take(2).chain(added).chain(authored()).collect();
+    assert_golden_encoding(include_str!("golden/12.txt"), Level(12), 1, &entries);
 }
 
 #[test]

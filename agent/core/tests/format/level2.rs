@@ -1,11 +1,12 @@
 //! Golden encoding of level 2: entries that use its features, and the resulting rows.
 
-use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, VmReport, VolumeDirectory};
+use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, VolumeDirectory};
 use blixard_model::manifest::Manifest;
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Exit, Generation, Level, NodeId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, samples};
 
-use super::assert_golden_encoding;
+use super::{assert_golden_encoding, plain_report};
 
 const SECOND: &str = include_str!("golden/2.txt");
 
@@ -19,20 +20,7 @@ fn log() -> Vec<Entry> {
         .replace(r#""diskMiB": 100"#, r#""diskMiB": 100, "hotplugMiB": 64"#);
     let manifest = Manifest::parse(changed.as_bytes()).expect("the manifest is valid");
     let instance = |name: &str| name.parse().expect("an instance");
-    let report = |phase| {
-        let report = VmReport {
-            instance: instance("web-0"),
-            generation,
-            phase,
-            restarts: 0,
-            message: String::new(),
-            ends: 0,
-            last_exit: None,
-            mobility: None,
-            finding: None,
-        };
-        Command::Report { node, vms: vec![report], tasks: vec![] }
-    };
+    let report = |phase| Command::Report { node, vms: vec![plain_report("web-0", phase)], tasks: vec![] };
     let directory = |name: &str, since| VolumeDirectory {
         name: name.to_owned(),
         since: Generation(since),
@@ -45,7 +33,13 @@ fn log() -> Vec<Entry> {
         Command::RaiseLevel { level: Level(2) },
         Command::OfferManifest {
             manifest,
-            from: ManifestOrigin::Host { node, activated: true, authority: false, carried: 3 },
+            from: ManifestOrigin::Host {
+                node,
+                activated: true,
+                authority: false,
+                carried: 3,
+                number: ChoiceNumber::default(),
+            },
         },
         Command::Place { instance: instance("db-0"), node, generation },
         Command::Place { instance: instance("web-0"), node, generation },

@@ -4,6 +4,7 @@ use blixard_core::state::{State, Table};
 use blixard_model::command::{Command, Entry, ManifestOrigin, ManifestReply, NewNode, Reply};
 use blixard_model::format;
 use blixard_model::manifest::Manifest;
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Hash, Level, NodeId};
 use blixard_testkit::samples::{MANIFEST, TERM, entry, joiner, samples};
 
@@ -21,7 +22,13 @@ fn manifest(variant: u8) -> Manifest {
 }
 
 fn from(node: u64) -> ManifestOrigin {
-    ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: 0 }
+    ManifestOrigin::Host {
+        node: NodeId(node),
+        activated: true,
+        authority: false,
+        carried: 0,
+        number: ChoiceNumber::default(),
+    }
 }
 
 /// Returns the log of two hosts, in which manifest 0 has been replaced by manifest 1.
@@ -48,7 +55,11 @@ fn upload(manifest: &Manifest) -> [Command; 3] {
 
 #[test]
 fn the_encoding_of_uploads_is_stable() {
-    let offer = |variant, node| Command::OfferManifestHash { hash: manifest(variant).hash(), from: from(node) };
+    let offer = |variant, node| Command::OfferManifestHash {
+        hash: manifest(variant).hash(),
+        from: from(node),
+        author: <_>::default(),
+    };
     let applied = [[offer(2, 1), offer(2, 2)].as_slice(), &upload(&manifest(2)), &[offer(2, 1), offer(2, 2)]].concat();
     let pending = [[offer(3, 1)].as_slice(), &upload(&manifest(3)), &[offer(3, 1)]].concat();
     let unfinished = [[offer(4, 2)].as_slice(), &upload(&manifest(4))[..2]].concat();
@@ -63,7 +74,13 @@ fn an_offer_by_hash_has_the_effect_of_the_full_offer() {
         full.apply(index, TERM, &entry);
     }
     let mut by_hash = full.clone();
-    let authority = ManifestOrigin::Host { node: NodeId(2), activated: true, authority: true, carried: 0 };
+    let authority = ManifestOrigin::Host {
+        node: NodeId(2),
+        activated: true,
+        authority: true,
+        carried: 0,
+        number: ChoiceNumber::default(),
+    };
     let offers = [
         (1, from(1), ManifestReply::Equal),
         (0, from(1), ManifestReply::Held),
@@ -81,7 +98,7 @@ fn an_offer_by_hash_has_the_effect_of_the_full_offer() {
         let hash = manifest(variant).hash();
         let manifest = manifest(variant);
         let mut apply = |command| by_hash.apply(index, TERM, &entry(command)).answer.reply;
-        let offer = Command::OfferManifestHash { hash, from: from.clone() };
+        let offer = Command::OfferManifestHash { hash, from: from.clone(), author: <_>::default() };
         let mut reply = apply(offer.clone());
         if reply.awaits_manifest_content() {
             reply = upload(&manifest).into_iter().chain([offer]).map(apply).collect::<Vec<_>>().pop().unwrap();

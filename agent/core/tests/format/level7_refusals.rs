@@ -145,6 +145,7 @@ fn samples() -> Vec<Refusal> {
         Refusal::Copy { instance: parse("db-1"), why: CopyRefusal::NotPromoted(beta()) },
         Refusal::Migration { instance: parse("db-1"), why: MigrationRefusal::InProgress },
         Refusal::AntiAffinity { instance: parse("web-1"), other: parse("db-1"), node: beta() },
+        Refusal::UpdateGoesBack { vm: parse("db") },
     ]
 }
 

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use blixard_core::state::{RowChange, State, Table};
-use blixard_model::command::{Command, Entry};
-use blixard_model::types::Level;
+use blixard_model::command::{Command, Entry, InstancePhase, VmReport};
+use blixard_model::types::{Generation, Level};
 use blixard_testkit::samples::{TERM, samples};
 
 mod level10;
@@ -43,6 +43,21 @@ const FIRST: &str = include_str!("golden/1.txt");
 fn golden_fields<'a>(file: &'a str, word: &str) -> Vec<Vec<&'a str>> {
     let lines = file.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     lines.filter(|fields| fields[0] == word).map(|fields| fields[1..].to_vec()).collect()
+}
+
+/// Returns a report of an instance's first placement, with nothing but its phase.
+fn plain_report(instance: &str, phase: InstancePhase) -> VmReport {
+    VmReport {
+        instance: instance.parse().expect("an instance"),
+        generation: Generation(1),
+        phase,
+        restarts: 0,
+        message: String::new(),
+        ends: 0,
+        last_exit: None,
+        mobility: None,
+        finding: None,
+    }
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -87,7 +102,7 @@ fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[En
 #[test]
 fn no_table_is_added_without_a_golden_row() {
     let tables = |level| Table::ALL.iter().filter(|table| table.since() == Level(level)).count();
-    assert_eq!([2, 3, 4, 5, 6, 7].map(tables), [2, 3, 1, 1, 2, 2]);
+    assert_eq!([2, 3, 4, 5, 6, 7, 12].map(tables), [2, 3, 1, 1, 2, 2, 1]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Refusals of manifests, and the differences that the history of manifests stores.
 
 use blixard_model::command::{Command, ManifestOrigin};
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Level, PublicKey};
 use serde_json::{Value, json};
 
@@ -68,7 +69,13 @@ pub fn history(cluster: &mut Cluster) {
     let Command::OfferManifest { manifest, .. } = offer(json!({})) else {
         unreachable!("the command is a manifest offer")
     };
-    let from = ManifestOrigin::Host { node: BETA, activated: false, authority: false, carried: 0 };
+    let from = ManifestOrigin::Host {
+        node: BETA,
+        activated: false,
+        authority: false,
+        carried: 0,
+        number: ChoiceNumber::default(),
+    };
     let who = cluster.state.describe_origin(&from);
     cluster.apply(Command::OfferManifest { manifest, from });
     cluster.text("origin of a manifest", &who);

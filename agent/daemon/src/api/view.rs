@@ -15,6 +15,7 @@ mod floating;
 pub mod floating_moves;
 pub mod forecast;
 mod health;
+mod held_updates;
 mod instances;
 pub mod leaderless;
 mod lost_host;
@@ -29,6 +30,7 @@ pub mod plans;
 mod problems;
 pub mod provider_routes;
 mod redundancy;
+pub mod releases;
 mod rollouts;
 pub mod rules;
 mod secret;
@@ -176,6 +178,7 @@ pub fn tokens(state: &State) -> Vec<proto::Token> {
             created: token.created_at.0,
             expires: token.expires.0,
             role: token.role.map_or_else(String::new, |role| role.to_string()),
+            creator: token.creator.clone(),
         }
     };
     let mut tokens: Vec<_> = state.tokens().iter().map(shown).collect();

@@ -176,6 +176,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::CertificateRenewalFailed
         | Code::UpdateHalted
         | Code::UpdateRolledBack
+        | Code::UpdateHeld
         | Code::UpdateBlocked
         | Code::InstanceFailed
         | Code::InstanceUnready

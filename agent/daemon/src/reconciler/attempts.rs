@@ -106,7 +106,7 @@ impl Attempts {
         }
     }
 
-    /// Returns the attempts to start now, with those that begin with a stop first. Changes that are in progress or
+    /// Returns the attempts to start now, with those that stop a unit first. Changes that are in progress or
     /// failed recently are excluded.
     ///
     /// A start, and any stop that precedes it, waits until the runner is in the Nix store.
@@ -128,7 +128,7 @@ impl Attempts {
         }
 
         // Stops go first, because they free the disks and taps that a start may need.
-        attempts.sort_by_key(|attempt| !attempt.begins_with_a_stop());
+        attempts.sort_by_key(|attempt| !attempt.has_a_stop());
         attempts
     }
 
@@ -232,8 +232,8 @@ pub struct Finished {
 }
 
 impl Attempt {
-    fn begins_with_a_stop(&self) -> bool {
-        matches!(&self.work, Work::Change(actions, _) if actions.first().is_some_and(|action| action.change.is_stop()))
+    fn has_a_stop(&self) -> bool {
+        matches!(&self.work, Work::Change(actions, _) if actions.iter().any(|action| action.change.is_stop()))
     }
 
     /// Returns the attempt's instance, or `None` for a task.
@@ -361,11 +361,12 @@ fn started(actions: &[UnitAction]) -> Option<(&VmUnit, &UnitChange)> {
     })
 }
 
-fn name_of(change: &UnitChange) -> String {
+pub fn name_of(change: &UnitChange) -> String {
     match change {
-        UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) | UnitChange::DiscardVm(instance, _) => {
-            instance.to_string()
-        }
+        UnitChange::StopVm(instance)
+        | UnitChange::SetAside(instance, _)
+        | UnitChange::RecordRunner(instance, ..)
+        | UnitChange::DiscardVm(instance, _) => instance.to_string(),
         UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) | UnitChange::ReceiveVm(unit, ..) => {
             unit.instance.to_string()
         }

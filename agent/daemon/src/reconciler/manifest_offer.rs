@@ -7,8 +7,10 @@ use std::time::Duration;
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_core::state::MAX_LISTED_MANIFESTS;
 use blixard_host::fence;
+use blixard_model::author::Author;
 use blixard_model::command::{CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
 use blixard_model::manifest::{Manifest, ManifestError};
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Hash, Level};
 use blixard_model::{limits, untrusted};
 use blixard_proto::api::{Freshness, ListManifestsReply, ListManifestsRequest, Problem, RollbackQuery};
@@ -16,8 +18,10 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::{input, memory};
 use tokio::sync::watch;
 
+use super::manifest_number::ManifestNumberFile;
 use crate::amendment::Amendments;
 use crate::api::Service;
+use crate::author_note::AuthorNote;
 use crate::config::{Config, ManifestFile};
 use crate::manifest_upload::{EncodedManifest, Submission};
 
@@ -49,6 +53,7 @@ pub enum OfferTrigger {
 /// The manifest that this host declares.
 struct DeclaredManifest {
     manifest: EncodedManifest,
+    author: Author,
     /// Whether the system was just activated with this manifest, as opposed to booted.
     activated: bool,
     /// The hash of the last manifest offered since boot.
@@ -67,20 +72,33 @@ pub struct Offer {
     pub config: Config,
 }
 
-struct Refused {
-    /// `None` if the file is unreadable or invalid.
-    hash: Option<String>,
-    reason: String,
-}
-
 impl Offer {
     /// Offers the host's manifest. A refusal stays in `problems` until the next offer, or until this host sees that the
-    /// manifest has become current.
+    /// manifest has become current. Returns only when the node stops, because it then follows the manifest's number.
     pub async fn run(self, trigger: OfferTrigger, problems: watch::Sender<Vec<Problem>>) {
         let Some(file) = &self.config.manifest else { return };
         problems.send_replace(Vec::new());
-        let Err(Refused { hash, reason }) = self.offer(file, trigger).await else { return };
+        // An earlier offer may have been aborted while it waited for a feature level.
+        self.handle.set_awaited_level(None);
 
+        let declared = match read_in_background(file.clone(), self.config.last_offer(), trigger).await {
+            Ok(declared) => declared,
+            Err(reason) => return self.report_refusal(&reason, &problems),
+        };
+        let hash = declared.manifest.hash;
+
+        if let Err(reason) = self.offer(file, declared).await {
+            self.report_refusal(&reason, &problems);
+            while self.current_hash().await != Some(hash.to_string()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            problems.send_replace(Vec::new());
+        }
+
+        ManifestNumberFile::of(&self.config).follow(&self.handle, hash).await;
+    }
+
+    fn report_refusal(&self, reason: &str, problems: &watch::Sender<Vec<Problem>>) {
         let host = self.config.name();
         problems.send_replace(vec![Problem::new(
             ProblemCode::ManifestRefused,
@@ -88,20 +106,11 @@ impl Offer {
             format!("the manifest of {host} was refused: {reason}"),
             format!("correct its configuration, or remove the cause and run `systemctl reload blixard` on {host}"),
         )]);
-
-        let Some(hash) = hash else { return };
-        while self.current_hash().await.as_ref() != Some(&hash) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        problems.send_replace(Vec::new());
     }
 
-    /// Offers the manifest, retrying until the cluster responds.
-    async fn offer(&self, file: &ManifestFile, trigger: OfferTrigger) -> Result<(), Refused> {
-        // An earlier offer may have been aborted while it waited for a feature level.
-        self.handle.set_awaited_level(None);
+    /// Offers the manifest, retrying until the cluster responds. Fails with the reason for a refusal.
+    async fn offer(&self, file: &ManifestFile, declared: DeclaredManifest) -> Result<(), String> {
         let marker = self.config.last_offer();
-        let declared = read_in_background(file.clone(), marker.clone(), trigger).await?;
         let hash = declared.manifest.hash;
         self.handle.await_level(declared.manifest.level()).await;
 
@@ -120,7 +129,7 @@ impl Offer {
         if let Some(reason) = reply.refusal() {
             tracing::error!(manifest = hash.short(), error = reason.one_line(), "the manifest was refused");
             write_marker(&marker, hash, 0);
-            return Err(Refused { hash: Some(hash.to_string()), reason: reason.one_line() });
+            return Err(reason.one_line());
         }
         if is_pending(&reply) {
             tracing::warn!(manifest = hash.short(), "the manifest is pending; see `blixard manifest ls`");
@@ -145,19 +154,21 @@ impl Offer {
         }
 
         let authority = file.authority.unwrap_or_default();
-        let ordinary = ManifestOrigin::Host { node: self.handle.node(), activated: *activated, authority, carried: 0 };
-        let Some(deliberate) = self.deliberate_origin(file, declared).await? else {
-            return self.propose(manifest, ordinary).await.map(Some);
+        let number = ManifestNumberFile::of(&self.config).number_of(&self.handle, manifest.hash).await?;
+        let node = self.handle.node();
+        let ordinary = ManifestOrigin::Host { node, activated: *activated, authority, carried: 0, number };
+        let Some(deliberate) = self.deliberate_origin(file, declared, number).await? else {
+            return self.propose(declared, ordinary).await.map(Some);
         };
 
-        if self.must_wait(manifest.hash).await? {
-            let response = self.propose(manifest, ordinary).await?;
+        if self.must_wait(manifest.hash, number).await? {
+            let response = self.propose(declared, ordinary).await?;
             // Hosts that are switched at the same time see each other only once their offers are recorded.
-            if !is_pending(&response.reply) || self.must_wait(manifest.hash).await? {
+            if !is_pending(&response.reply) || self.must_wait(manifest.hash, number).await? {
                 return Ok(Some(response));
             }
         }
-        self.propose(manifest, deliberate).await.map(Some)
+        self.propose(declared, deliberate).await.map(Some)
     }
 
     /// Returns whether the agent has merely restarted, and its manifest was current but is no longer in the history.
@@ -179,6 +190,7 @@ impl Offer {
         &self,
         file: &ManifestFile,
         declared: &DeclaredManifest,
+        number: ChoiceNumber,
     ) -> Result<Option<ManifestOrigin>, ProposeError> {
         let Some(before) = &declared.previous_hash else { return Ok(None) };
         if file.authority.is_some() || !declared.activated || is_auto_upgrading() {
@@ -191,27 +203,29 @@ impl Offer {
         if self.handle.read(|state, _| state.level())? <= Some(Level::OLDEST) {
             self.handle.barrier().await?;
             let authority = self.current_manifest_index(before)?.is_some();
-            return Ok(Some(ManifestOrigin::Host { node, activated: true, authority, carried: 0 }));
+            return Ok(Some(ManifestOrigin::Host { node, activated: true, authority, carried: 0, number }));
         }
 
         // An operator may have made it current again since the last offer. Only servers know that.
         let carried = self.current_manifest_index(before)?.unwrap_or(declared.current_index);
-        Ok(Some(ManifestOrigin::Host { node, activated: true, authority: false, carried }))
+        Ok(Some(ManifestOrigin::Host { node, activated: true, authority: false, carried, number }))
     }
 
     /// Returns whether the manifest must not roll the cluster back yet. A server that cannot tell counts as a reason.
-    async fn must_wait(&self, hash: Hash) -> Result<bool, Failure> {
+    /// So does one that has lost this manifest in a restore, until it has been offered with its `number`.
+    async fn must_wait(&self, hash: Hash, number: ChoiceNumber) -> Result<bool, Failure> {
         let plan = self.list_manifests(hash).await?.rollback;
-        Ok(plan.is_none_or(|plan| plan.wait_reason.is_some()))
+        Ok(plan.is_none_or(|plan| plan.wait_reason.is_some() || (!plan.is_earlier && number > ChoiceNumber::default())))
     }
 
-    async fn propose(&self, manifest: &EncodedManifest, from: ManifestOrigin) -> Result<CommandResponse, Failure> {
+    async fn propose(&self, declared: &DeclaredManifest, from: ManifestOrigin) -> Result<CommandResponse, Failure> {
+        let DeclaredManifest { manifest, author, .. } = declared;
         if self.handle.read(|state, _| state.level())? < Some(MANIFEST_PARTS_SINCE) {
             return Ok(self.handle.propose(manifest.inline_offer(from)).await?);
         }
         let mut submission = Submission::new(&self.handle, manifest);
         loop {
-            let response = self.handle.propose(submission.offer(from.clone())).await?;
+            let response = self.handle.propose(submission.offer(from.clone(), author)).await?;
             if submission.is_final(&response.reply).await? {
                 return Ok(response);
             }
@@ -221,7 +235,11 @@ impl Offer {
     /// Returns the history, and the plan of a switch to the manifest `hash`.
     async fn list_manifests(&self, hash: Hash) -> Result<ListManifestsReply, Failure> {
         let query = RollbackQuery { host: self.config.name().to_string(), hash: hash.to_string() };
-        let request = ListManifestsRequest { freshness: Freshness::Linearizable.into(), rollback: Some(query) };
+        let request = ListManifestsRequest {
+            freshness: Freshness::Linearizable.into(),
+            rollback: Some(query),
+            with_releases: false,
+        };
         Ok(self.api.client().list_manifests(request).await?.into_inner())
     }
 
@@ -265,7 +283,7 @@ async fn read_in_background(
     file: ManifestFile,
     marker: PathBuf,
     trigger: OfferTrigger,
-) -> Result<DeclaredManifest, Refused> {
+) -> Result<DeclaredManifest, String> {
     let reading = tokio::task::spawn_blocking(move || {
         let declared = read(&file, &marker, trigger);
         // The parsed manifest has been freed.
@@ -275,7 +293,7 @@ async fn read_in_background(
     reading.await.expect("reading a manifest does not panic").map_err(|error| {
         let error = blixard_sys::error_chain(&error);
         tracing::error!(error, "cannot submit the manifest");
-        Refused { hash: None, reason: untrusted::abbreviate(&error, MAX_REASON_BYTES) }
+        untrusted::abbreviate(&error, MAX_REASON_BYTES)
     })
 }
 
@@ -292,6 +310,7 @@ fn read(file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Result<Dec
     let path = Amendments::of_host().declared(&file.path);
     let json = input::read_file(&path, limits::MANIFEST_FILE)
         .map_err(|source| OfferError::Read { path: path.clone(), source })?;
+    let author = AuthorNote::of_host().author(&json, (path == file.path).then_some(&path));
     let manifest = Manifest::parse(&json).map_err(|source| OfferError::Parse { path, source })?;
     let manifest = EncodedManifest::new(&manifest);
     let before = std::fs::read_to_string(marker).ok().map(|before| before.trim().to_owned());
@@ -299,6 +318,7 @@ fn read(file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Result<Dec
     let another = before.as_ref().is_some_and(|before| *before != manifest.hash.to_string());
     Ok(DeclaredManifest {
         manifest,
+        author,
         activated: trigger == OfferTrigger::Reload || another,
         previous_hash: before,
         current_index: current_index.unwrap_or_default(),

@@ -105,6 +105,7 @@ fn sentence(event: &proto::Event) -> String {
         "updating" => format!("{vm} is being updated"),
         "updated" => format!("{vm} was updated"),
         "halted" => format!("The update of {vm} halted"),
+        "update-held" => format!("The update of {vm} waits for a decision"),
         "returning" => format!("{vm} is being rolled back"),
         "returned" => format!("{vm} was rolled back"),
         "asked" => match outcome(event) {

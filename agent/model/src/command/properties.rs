@@ -2,6 +2,7 @@
 
 use super::{Command, ManifestOrigin};
 use crate::command::{KEPT_FILES_SINCE, MANIFEST_PARTS_SINCE, RULES_SINCE};
+use crate::runner_history::RUNNER_HISTORY_SINCE;
 use crate::types::{Level, NodeId};
 use crate::{migration, network, replication};
 
@@ -81,6 +82,7 @@ impl Command {
             | Self::StepShutdown { .. } => Level(8),
             Self::DecideFloating { .. } => network::SINCE,
             Self::DeleteSavedFiles { .. } => KEPT_FILES_SINCE,
+            Self::ReportHold { .. } => RUNNER_HISTORY_SINCE,
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
@@ -99,6 +101,7 @@ impl Command {
             | Self::ReportCopy { node, .. }
             | Self::ReportMigration { node, .. }
             | Self::ReportSuspension { node, .. }
+            | Self::ReportHold { node, .. }
             | Self::SaveFiles { node, .. }
             | Self::StateHash { node, .. }
             | Self::ReturnNode { node }

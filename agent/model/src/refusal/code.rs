@@ -76,6 +76,7 @@ impl Refusal {
             Self::RolloutFinished { .. } => "rollout-finished",
             Self::NoPendingUpdate { .. } => "no-pending-update",
             Self::AlreadyRolledBack { .. } => "already-rolled-back",
+            Self::UpdateGoesBack { .. } => "update-goes-back",
             Self::NoRollbackTarget { .. } => "no-rollback-target",
             Self::InstanceNotDesired { .. } => "instance-not-desired",
             Self::StaleGeneration { .. } => "stale-generation",

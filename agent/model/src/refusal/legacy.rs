@@ -257,7 +257,8 @@ impl Refusal {
             | Self::WouldStayDown { .. }
             | Self::Copy { .. }
             | Self::Migration { .. }
-            | Self::AntiAffinity { .. } => self.code().to_owned(),
+            | Self::AntiAffinity { .. }
+            | Self::UpdateGoesBack { .. } => self.code().to_owned(),
         }
     }
 }

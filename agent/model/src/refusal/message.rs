@@ -128,6 +128,9 @@ impl Refusal {
             Self::RolloutFinished { vm } => format!("this rollout of {vm} has finished"),
             Self::NoPendingUpdate { vm } => format!("{vm} has no pending update"),
             Self::AlreadyRolledBack { vm } => format!("a rollback of {vm} is already in progress or complete"),
+            Self::UpdateGoesBack { vm } => {
+                format!("cannot update {vm}: it has moved on from the declared runner to another one")
+            }
             Self::NoRollbackTarget { vm } => {
                 format!("cannot roll back {vm}: it is stopped or has no earlier configuration")
             }
@@ -298,6 +301,9 @@ impl Refusal {
             Self::RunnerInUse { vm, .. } => format!("give {vm} its own runner"),
             Self::NoPendingUpdate { vm } => format!("run `blixard explain {vm}` to see its state"),
             Self::AlreadyRolledBack { .. } => "run `blixard status` to see its state".to_owned(),
+            Self::UpdateGoesBack { vm } => {
+                format!("see `blixard status`; `blixard vm rollback {vm}` starts the declared runner on this data")
+            }
             Self::NoRollbackTarget { .. } => "declare the VM with its previous configuration".to_owned(),
             Self::NodeAbsent { node } => {
                 format!("let the host rejoin, or run `blixard node remove {node} --dead` if it is permanently down")

@@ -1,3 +1,5 @@
+[ -e /run/nixos/switch-to-configuration.lock ] || exit 0
+if /nix/store/util-linux/bin/flock --shared --nonblock /run/nixos/switch-to-configuration.lock true; then exit 0; fi
 [ "$(systemctl is-system-running)" != stopping ] || exit 0
 systemctl list-jobs --no-legend blixard-disable.service | grep -qw stop || exit 0
 touch /run/blixard/disabling

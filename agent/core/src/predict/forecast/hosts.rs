@@ -26,7 +26,7 @@ fn unit_report(state: &State, mobility: &BTreeMap<StorePath, Mobility>, id: &Ins
     let lacks_runner = state.hosts_without(&placement.unit.runner).contains(&placement.node);
     let phase = match placement.phase {
         _ if placement.stopping => InstancePhase::Stopped,
-        InstancePhase::Starting if placement.is_held => return None,
+        InstancePhase::Starting if placement.is_held || placement.is_refused => return None,
         InstancePhase::Starting if !lacks_runner => InstancePhase::Running,
         // A guest that awaits an update keeps running until its host has the new runner.
         InstancePhase::Starting if placement.replaced_runners.is_empty() => InstancePhase::Ended(Exit::NotStarted),

@@ -1,5 +1,6 @@
 use blixard_model::command::{Command, ManifestOrigin};
 use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::runner_history::ChoiceNumber;
 
 use super::*;
 use crate::state::tests::{Fixture, manifest, vm};
@@ -13,7 +14,13 @@ fn web(vcpus: u32) -> (&'static str, VmSpec) {
 }
 
 fn offer_at_boot(fixture: &mut Fixture, node: u64, manifest: &Manifest) {
-    let from = ManifestOrigin::Host { node: NodeId(node), activated: false, authority: false, carried: 0 };
+    let from = ManifestOrigin::Host {
+        node: NodeId(node),
+        activated: false,
+        authority: false,
+        carried: 0,
+        number: ChoiceNumber::default(),
+    };
     fixture.propose(Command::OfferManifest { manifest: manifest.clone(), from });
 }
 

@@ -112,6 +112,7 @@ impl State {
             node.lease.phase = EpochPhase::Unarmed;
         }
         self.advance_generations(at);
+        self.advance_choices(at);
         let raft = self.assign_raft_id(first);
         self.consistency_check = None;
 

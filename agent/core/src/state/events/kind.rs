@@ -3,8 +3,11 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
+use blixard_model::author::Author;
 use blixard_model::command::{AuditAction, RelocationReason};
 use blixard_model::fence::SuspensionOutcome;
+use blixard_model::format;
+use blixard_model::runner_history::HoldCause;
 use blixard_model::types::{
     Availability, ClusterEpoch, Exit, ExitCause, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName,
     VmName,
@@ -173,6 +176,8 @@ pub enum ClusterEvent {
     ManifestApplied {
         manifest: Hash,
         from: String,
+        #[serde(default, with = "format::since_12")]
+        author: Box<Author>,
     },
     /// Too many nodes became unreachable at once.
     FailoverFrozen,
@@ -200,12 +205,14 @@ pub enum RolloutEvent {
     Started,
     /// All instances run the new spec.
     Completed,
-    /// An instance with volumes did not become ready.
+    /// An instance with data did not become ready.
     Halted { why: String },
     /// The instances are reverting to the previous spec.
     RollingBack { why: String },
     /// All instances run the previous spec.
     RolledBack,
+    /// A host has refused the declared runner. From feature level 12 on.
+    Held(HoldCause),
 }
 
 impl Event {
@@ -267,6 +274,7 @@ impl Event {
                 RolloutEvent::Halted { .. } => "halted",
                 RolloutEvent::RollingBack { .. } => "returning",
                 RolloutEvent::RolledBack => "returned",
+                RolloutEvent::Held(_) => "update-held",
             },
             EventKind::Audit(_) => "asked",
         }
@@ -303,6 +311,14 @@ impl Event {
     pub fn user(&self) -> Option<&str> {
         match &self.what {
             EventKind::Audit(action) => Some(&action.user),
+            _ => None,
+        }
+    }
+
+    /// Returns the author of the manifest, if one was applied.
+    pub fn author(&self) -> Option<&Author> {
+        match &self.what {
+            EventKind::Cluster(ClusterEvent::ManifestApplied { author, .. }) => Some(author),
             _ => None,
         }
     }
@@ -424,6 +440,8 @@ impl RolloutEvent {
             Self::Completed => "all replicas run the new declaration, except any that no host can run with it",
             Self::RollingBack { why } if why.is_empty() => "rollback requested by a user",
             Self::Halted { why } | Self::RollingBack { why } => why,
+            Self::Held(HoldCause::EarlierRunner) => "the VM has moved on from the declared runner",
+            Self::Held(HoldCause::UnusedDirectory(_)) => "the declared runner would leave a data directory behind",
             Self::RolledBack => "all replicas run the previous declaration, except any that no host can run with it",
         }
     }
@@ -432,7 +450,12 @@ impl RolloutEvent {
 impl ClusterEvent {
     fn reason(&self) -> String {
         match self {
-            Self::ManifestApplied { manifest, from } => format!("manifest {} from {from}", manifest.short()),
+            Self::ManifestApplied { manifest, from, author } if **author == Author::default() => {
+                format!("manifest {} from {from}", manifest.short())
+            }
+            Self::ManifestApplied { manifest, from, author } => {
+                format!("manifest {} from {from}, {author}", manifest.short())
+            }
             Self::FailoverFrozen => "too many hosts became unreachable at once; failover is frozen".to_owned(),
             Self::FailoverResumed => "failover resumed by an operator".to_owned(),
             Self::FailoverUnfrozen => "enough hosts are reachable again".to_owned(),

@@ -248,7 +248,7 @@ fn removing_a_vm_does_not_affect_vms_that_share_its_name_prefix() {
     let changes = fixture.state.apply(fixture.index + 1, TERM, &entry).changes;
     let rows = changes.iter().filter(|change| change.table != Table::Events);
     let touched: Vec<_> = rows.map(|change| (change.table, &*change.key)).collect();
-    assert_eq!(touched, [(Table::Vms, &b"web"[..]), (Table::Placements, b"web-0")]);
+    assert_eq!(touched, [(Table::Vms, &b"web"[..]), (Table::Placements, b"web-0"), (Table::Releases, b"web")]);
 }
 
 #[test]

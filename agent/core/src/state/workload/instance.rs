@@ -13,6 +13,7 @@ use blixard_model::unit::Volumes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::state::workload::addresses::AssignedAddresses;
+use crate::state::workload::choices::RunnerChoices;
 use crate::state::workload::restarts::EarlierRestarts;
 use crate::state::{CheckRecord, FencingRecord, Placement, ReplicaPhase, SchedulingRecord};
 
@@ -65,6 +66,8 @@ pub(in crate::state) struct InstanceExtras {
     pub fencing: FencingRecord,
     #[serde(with = "format::since_12")]
     pub check_record: CheckRecord,
+    #[serde(with = "format::since_12")]
+    pub choices: RunnerChoices,
 }
 
 /// The feature level from which an instance's [`Transit`] is recorded.

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::author::Author;
 use blixard_model::command::{ManifestOrigin, ManifestReply, Reply};
 use blixard_model::format::{self, VALUES_SINCE};
 use blixard_model::manifest::{
     AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, firewalls, networks, nodes, services,
 };
 use blixard_model::refusal::Refusal;
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Hash, Level, NodeId, Timestamp, VmName};
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +83,9 @@ pub struct ManifestRecord {
     /// Whether a user applied this manifest, and no host has offered it. Before feature level 11, that is not known.
     #[serde(default, with = "format::since_11")]
     pub is_undeclared: bool,
+    /// Who made the manifest current, and its revision. It is kept while the record is listed.
+    #[serde(default, with = "format::since_12")]
+    pub author: Author,
 }
 
 impl ManifestRecord {
@@ -96,6 +101,11 @@ impl ManifestRecord {
 pub struct PendingManifest {
     pub manifest: StoredManifest,
     pub since: Timestamp,
+    #[serde(default, with = "format::since_12")]
+    pub author: Author,
+    /// Whether the host has seen the manifest current, although a restore may have removed it from the history.
+    #[serde(default, with = "format::since_12")]
+    was_current: bool,
 }
 
 impl State {
@@ -104,18 +114,20 @@ impl State {
         index: u64,
         manifest: &Manifest,
         from: &ManifestOrigin,
+        author: &Author,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         validate(manifest)?;
         let hash = manifest.hash();
         let host = self.offering_host(from)?;
         if self.is_current_manifest(hash) {
-            return Ok(self.confirm_manifest(host, hash));
+            return Ok(self.confirm_manifest(from, host, hash));
         }
         if let Some(node) = self.waiting_host(hash, from) {
-            return Ok(self.hold_manifest(node, StoredManifest { inline: manifest.clone(), content: None }, at));
+            let stored = StoredManifest { inline: manifest.clone(), content: None };
+            return Ok(self.hold_manifest(node, stored, from, author, at));
         }
-        let reply = self.set_current_manifest(index, manifest, None, from.clone(), at)?;
+        let reply = self.set_current_manifest(index, manifest, None, from.clone(), author, at)?;
         self.clear_pending_manifests(host);
         Ok(reply)
     }
@@ -126,16 +138,17 @@ impl State {
         index: u64,
         hash: Hash,
         from: &ManifestOrigin,
+        author: &Author,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let host = self.offering_host(from)?;
 
         let reply = if self.is_current_manifest(hash) {
-            self.confirm_manifest(host, hash)
+            self.confirm_manifest(from, host, hash)
         } else if let Some(node) = self.waiting_host(hash, from) {
-            self.hold_uploaded_manifest(node, hash, at)?
+            self.hold_uploaded_manifest(node, hash, from, author, at)?
         } else {
-            self.apply_uploaded_manifest(index, hash, from, host, at)?
+            self.apply_uploaded_manifest(index, hash, from, host, author, at)?
         };
 
         self.expire_manifest_uploads(at);
@@ -143,14 +156,22 @@ impl State {
     }
 
     /// Makes the manifest `hash` the pending one of `node`, or requests its content if that is incomplete.
-    fn hold_uploaded_manifest(&mut self, node: NodeId, hash: Hash, at: Timestamp) -> Result<Reply, Refusal> {
+    fn hold_uploaded_manifest(
+        &mut self,
+        node: NodeId,
+        hash: Hash,
+        from: &ManifestOrigin,
+        author: &Author,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         if !self.manifest_contents.is_verified(hash) {
             let Some(manifest) = self.assemble_manifest(hash) else {
                 return Ok(self.request_manifest_content(hash, at));
             };
             validate(&manifest)?;
         }
-        Ok(self.hold_manifest(node, StoredManifest { inline: Manifest::default(), content: Some(hash) }, at))
+        let stored = StoredManifest { inline: Manifest::default(), content: Some(hash) };
+        Ok(self.hold_manifest(node, stored, from, author, at))
     }
 
     /// Makes the manifest `hash` current, or requests its content if that is incomplete. `host` is the offering host.
@@ -160,6 +181,7 @@ impl State {
         hash: Hash,
         from: &ManifestOrigin,
         host: Option<NodeId>,
+        author: &Author,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         if let Some(conflict) = self.known_conflict.of(hash) {
@@ -168,7 +190,7 @@ impl State {
         let Some(manifest) = self.assemble_manifest(hash) else { return Ok(self.request_manifest_content(hash, at)) };
         validate(&manifest)?;
 
-        let result = self.set_current_manifest(index, &manifest, Some(hash), from.clone(), at);
+        let result = self.set_current_manifest(index, &manifest, Some(hash), from.clone(), author, at);
         self.known_conflict = match &result {
             // A refused subnet or address is not cached, because it depends on the hosts, whose changes do not clear
             // this cache.
@@ -198,16 +220,34 @@ impl State {
 
     /// Returns the offering host if its manifest must stay pending.
     fn waiting_host(&self, hash: Hash, from: &ManifestOrigin) -> Option<NodeId> {
-        let ManifestOrigin::Host { node, activated, authority, carried } = *from else { return None };
+        let ManifestOrigin::Host { node, activated, authority, carried, number } = *from else { return None };
         let is_explicit = activated && (authority || self.is_current_since(carried));
-        let waits = if self.was_applied(hash) { !is_explicit } else { self.lacks_host_majority(hash, node) };
+        let waits = if self.is_lost_manifest(number) {
+            false
+        } else if self.was_applied(hash) {
+            !is_explicit
+        } else if number > ChoiceNumber::default() {
+            // A restore has lost this manifest, and a later one is current again.
+            !(activated && authority)
+        } else {
+            self.lacks_host_majority(hash, node)
+        };
         waits.then_some(node)
     }
 
-    fn hold_manifest(&mut self, node: NodeId, manifest: StoredManifest, at: Timestamp) -> Reply {
+    fn hold_manifest(
+        &mut self,
+        node: NodeId,
+        manifest: StoredManifest,
+        from: &ManifestOrigin,
+        author: &Author,
+        at: Timestamp,
+    ) -> Reply {
         let hash = manifest.hash();
         self.record_offer(hash);
-        self.pending_manifests.insert(node, PendingManifest { manifest, since: at });
+        let author = self.complete_author(hash, author);
+        let was_current = from.number() > ChoiceNumber::default();
+        self.pending_manifests.insert(node, PendingManifest { manifest, since: at, author, was_current });
         self.dirty.pending_manifests.insert(node);
         self.record_node_event(node, NodeEvent::ManifestPending { manifest: hash });
         self.update_manifest_references();
@@ -253,8 +293,12 @@ impl State {
     }
 
     /// Handles an offer of the current manifest.
-    fn confirm_manifest(&mut self, host: Option<NodeId>, hash: Hash) -> Reply {
-        if host.is_some() {
+    fn confirm_manifest(&mut self, from: &ManifestOrigin, host: Option<NodeId>, hash: Hash) -> Reply {
+        if let ManifestOrigin::Host { number, .. } = *from {
+            // After a restore, this manifest may have been current again, and so be newer than others that were lost.
+            if self.is_lost_manifest(number) {
+                self.number_manifest(hash, number);
+            }
             self.record_offer(hash);
         }
         self.clear_pending_manifests(host);
@@ -286,9 +330,10 @@ impl State {
         same.map(|(node, _)| *node)
     }
 
-    /// Returns whether the manifest with this hash is in the history.
+    /// Returns whether the manifest with this hash is in the history, or a host that declares it has seen it current.
     pub fn was_applied(&self, hash: Hash) -> bool {
         self.manifests.values().any(|record| record.hash == hash)
+            || self.pending_manifests.values().any(|pending| pending.was_current && pending.manifest.hash() == hash)
     }
 
     /// Returns whether the manifest with this hash was current, and has been replaced.
@@ -311,26 +356,40 @@ impl State {
         &mut self,
         index: u64,
         node: NodeId,
+        caller: &Author,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(PendingManifest { manifest: stored, .. }) = self.pending_manifests.get(&node) else {
+        let Some(PendingManifest { manifest: stored, author, .. }) = self.pending_manifests.get(&node) else {
             return Err(Refusal::NoPendingManifest { node: self.node_ref(node) });
         };
-        let from = ManifestOrigin::Host { node, activated: true, authority: false, carried: 0 };
-        self.set_current_manifest(index, &self.load_manifest(stored), stored.content, from, at)
+        let from = ManifestOrigin::Host {
+            node,
+            activated: true,
+            authority: false,
+            carried: 0,
+            number: ChoiceNumber::default(),
+        };
+
+        // A new manifest stays the work of the person who deployed it, but nobody else has asked to restore an earlier one.
+        let mut author = author.clone();
+        if author.person.is_empty() || self.was_applied(stored.hash()) {
+            author.person.clone_from(&caller.person);
+        }
+        self.set_current_manifest(index, &self.load_manifest(stored), stored.content, from, &author, at)
     }
 
     pub(in crate::state) fn roll_back_manifest(
         &mut self,
         index: u64,
         from: &str,
+        caller: &Author,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let current = self.current_manifest().map(|current| current.hash);
         let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != current);
         let stored = earlier.and_then(|record| record.manifest.as_ref()).ok_or(Refusal::NoEarlierManifest)?;
         let from = ManifestOrigin::User(from.to_owned());
-        self.set_current_manifest(index, &self.load_manifest(stored), stored.content, from, at)
+        self.set_current_manifest(index, &self.load_manifest(stored), stored.content, from, caller, at)
     }
 
     /// Returns the cluster and host settings in which `manifest` differs from the current manifest.
@@ -363,6 +422,7 @@ impl State {
         manifest: &Manifest,
         content: Option<Hash>,
         from: ManifestOrigin,
+        author: &Author,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         self.check_owners(manifest)?;
@@ -372,6 +432,7 @@ impl State {
         let inline = if content.is_some() { manifest.without_vms() } else { manifest.clone() };
         let stored = StoredManifest { inline, content };
         let hash = stored.hash();
+        let author = self.complete_author(hash, author);
 
         let (before, after) = self.changed_vms(manifest);
         let settings = self.settings_diff(manifest).into_iter();
@@ -383,12 +444,23 @@ impl State {
         };
 
         let origin = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
+        let is_lost = self.is_lost_manifest(from.number());
+        let choice = self.choose_manifest(hash, &from, at);
         let offering: Vec<_> = self.hosts_offering(hash).collect();
         let is_undeclared =
             self.level() >= Some(LONG_HISTORY_SINCE) && matches!(from, ManifestOrigin::User(_)) && offering.is_empty();
 
         // Insert the record first: its settings determine how the VMs are updated.
-        let record = ManifestRecord { hash, at, from, legacy_diff, manifest: Some(stored), differences, is_undeclared };
+        let record = ManifestRecord {
+            hash,
+            at,
+            from,
+            legacy_diff,
+            manifest: Some(stored),
+            differences,
+            is_undeclared,
+            author: author.clone(),
+        };
         self.manifests.insert(index, record);
         self.dirty.manifests.insert(index);
 
@@ -396,10 +468,18 @@ impl State {
             // A VM that a user stopped stays stopped.
             let running = self.vm_header(name).is_none_or(|vm| vm.running);
             let vm = after.get(name).map(|spec| Vm { owner: Owner::Manifest, running, spec: (*spec).clone() });
-            self.set_vm(name, vm.as_ref(), at);
+            self.record_release(name, after.get(name).copied(), &author, at);
+            self.declare_vm(name, vm.as_ref(), choice, at);
+            if is_lost {
+                self.skip_restored_spec(name);
+            }
         }
 
-        self.record_cluster_event(ClusterEvent::ManifestApplied { manifest: hash, from: origin });
+        self.record_cluster_event(ClusterEvent::ManifestApplied {
+            manifest: hash,
+            from: origin,
+            author: author.into(),
+        });
         self.trim_history();
         self.clear_pending_manifests(offering);
         self.update_manifest_references();
@@ -439,6 +519,7 @@ impl State {
             if keeps_declared && !unlisted.is_undeclared {
                 unlisted.legacy_diff = Vec::new();
                 unlisted.differences = Vec::new();
+                unlisted.author = Author::default();
             } else {
                 self.manifests.remove(&index);
             }

@@ -4,7 +4,7 @@ use blixard_model::command::{CheckFinding, InstancePhase};
 use blixard_model::format;
 use blixard_model::manifest::{Constraints, VmSpec};
 use blixard_model::migration::Mobility;
-use blixard_model::types::{InstanceId, Level, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
+use blixard_model::types::{InstanceId, Level, Need, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
 use blixard_model::unit::VmUnit;
 use serde::{Deserialize, Serialize};
 
@@ -63,9 +63,30 @@ pub struct Placement {
     /// What the node has reported about a guest that fails the default check.
     #[serde(default, with = "format::since_12")]
     pub finding: Option<Box<CheckFinding>>,
+    /// Whether the spec uses directories, disks or devices of the host. Unknown if it was placed below feature level 12.
+    #[serde(default, with = "format::since_12")]
+    pub uses_host: Option<bool>,
+    /// Whether the instance is down because the node does not start this runner; see `state::workload::held_updates`.
+    #[serde(default, with = "format::since_12")]
+    pub is_refused: bool,
+    /// The runner for which the instance is stopping, if its update needs a new placement. The node may refuse that stop.
+    #[serde(default, with = "format::since_12")]
+    pub awaited_runner: Option<StorePath>,
 }
 
 impl Placement {
+    /// Returns the runner that the instance's data meets next, as far as this placement knows.
+    pub fn runner_to_admit(&self) -> Option<&StorePath> {
+        if self.stopping { self.awaited_runner.as_ref() } else { Some(&self.unit.runner) }
+    }
+
+    /// See [`VmSpec::has_data`].
+    pub fn has_data(&self) -> bool {
+        // Only a pinned VM can use its host.
+        let uses_host = self.uses_host.unwrap_or(self.constraints.host.is_some());
+        self.request.disk_mib > 0 || Need::mount_point(&self.constraints.needs).is_some() || uses_host
+    }
+
     /// Returns whether the placement matches `spec`. Addresses are ignored; they last as long as the placement.
     pub fn matches_spec(&self, id: &InstanceId, spec: &VmSpec) -> bool {
         let unit = spec.unit(id, self.unit.generation, self.unit.failover, self.sizing_level);

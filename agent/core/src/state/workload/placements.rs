@@ -155,6 +155,9 @@ impl State {
             is_held: before.is_none() && self.has_start_order(&id.vm),
             equivalent_runner: None,
             finding: None,
+            uses_host: self.orders_runners().then_some(!spec.uses.is_empty()),
+            is_refused: false,
+            awaited_runner: None,
         };
 
         if self.level() >= Some(REPLACED_RUNNERS_SINCE)
@@ -235,12 +238,15 @@ impl State {
         let is_crash_looping = self.instances[id].should_move_for_crash_loop();
         let crash_loop = CrashLoopRecord { node: placement.node, runner: placement.unit.runner.clone() };
 
-        if !placement.stopping
-            && let Some(to) = to
-        {
+        let was_stopping = placement.stopping;
+        if !was_stopping && let Some(to) = to {
             self.reserve_next_node(id, to);
         }
+        let is_for_update = !was_stopping && matches!(reason, StopReason::FailoverChange | StopReason::Unsuitable);
         self.begin_stop(id, reason, at);
+        if is_for_update {
+            self.announce_awaited_runner(id);
+        }
         if is_crash_looping && let Some(instance) = self.instances.get_mut(id) {
             instance.update_extras(|extras| extras.crash_loop = Some(crash_loop));
         }
@@ -357,6 +363,9 @@ impl State {
             self.dirty.instances.insert(id.clone());
         }
         self.record_check_result(id, was_passing, at);
+        if is_changed && matches!(report.phase, InstancePhase::Running | InstancePhase::Unready) {
+            self.record_admitted_runner(id);
+        }
 
         // Only the forced stop of a replaced run gets its own event. Any other is part of the event that ends the run.
         let is_replaced = is_new_exit && report.restarts == 0 && !matches!(report.phase, InstancePhase::Ended(_));
@@ -381,6 +390,7 @@ impl State {
             extras.transit = Transit::default();
         });
         self.update_scheduling(id, |record| record.admission = Admission::New);
+        self.forget_awaited_runner(id);
         self.drop_if_removed(id);
     }
 
@@ -468,6 +478,7 @@ fn inherited_extras(earlier: &Instance, location: Option<VolumeLocation>) -> Ins
         transit: Transit { follows_failed_start: earlier.transit().follows_failed_start, ..Transit::default() },
         fencing: earlier.fencing(),
         check_record: earlier.check_record().after_placement(),
+        choices: earlier.extras.as_ref().map_or_default(|extras| extras.choices.clone()),
         ..InstanceExtras::default()
     };
 

@@ -3,12 +3,12 @@
 //! ```text
 //!   spec changed ─────▶ progressing ── all are ready ──▶ complete, on probation ──▶ the row is deleted
 //!     │                     ▲ │ an instance does not become ready, or crashes on probation
-//!     ▼  a user resumes     │ ├── without volumes ──▶ rolling back ── all run the old spec ──▶ rolled back
-//!   waiting, or on restart ─┘ └── with volumes ─────▶ halted
+//!     ▼  a user resumes     │ ├── without data ──▶ rolling back ── all run the old spec ──▶ rolled back
+//!   waiting, or on restart ─┘ └── with data ─────▶ halted
 //! ```
 //!
 //! The last known good spec, which all instances ran, is stored beside the newest. An instance that is placed again
-//! before its update uses the good spec, and a failed release is not retried until it changes. An instance with volumes
+//! before its update uses the good spec, and a failed release is not retried until it changes. An instance with data
 //! is never rolled back automatically, because the newer guest may have changed its data. After a rollout completes,
 //! the previous spec is kept for manual rollback.
 //!
@@ -67,6 +67,9 @@ impl State {
 
     /// Returns the spec that a rollback of the VM returns to, or has returned to.
     pub fn rollback_spec(&self, name: &VmName) -> Option<VmSpec> {
+        if self.is_behind_its_data(name) {
+            return self.vm(name).map(|vm| vm.spec);
+        }
         let known = self.rollouts.get(name).map(|known| known.last_good.clone());
         known.or_else(|| self.previous_specs.get(name).map(Packed::value))
     }
@@ -96,7 +99,7 @@ impl State {
     /// Returns whether an instance stays unchanged until its VM's rollout reaches it.
     pub fn awaits_update(&self, id: &InstanceId) -> bool {
         let both = self.rollouts.get(&id.vm).zip(self.instances.get(id));
-        both.is_some_and(|(rollout, instance)| rollout.holds_back(instance.replica_phase()))
+        both.is_some_and(|(rollout, instance)| rollout.holds_back(instance))
     }
 
     /// Ends any rollout of a changed VM, and starts a new one if the change would restart an instance.
@@ -135,9 +138,9 @@ impl State {
             if vm.spec.root_volume { None } else { self.root_volume_spec(name, before, interrupted.as_ref()) };
         let drops_root_volume = at_stake.is_some();
 
-        let has_volumes = before.disk_mib > 0 || vm.spec.disk_mib > 0;
+        let has_data = self.may_change_data(before) || self.may_change_data(&vm.spec);
         let is_rolled_back = interrupted.as_ref().is_some_and(|rollout| rollout.phase == RolloutPhase::RolledBack);
-        let next = if has_volumes && !is_rolled_back { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
+        let next = if has_data && !is_rolled_back { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
         self.reset_replica_phases(name, next);
 
         let last_good = match (at_stake, interrupted) {
@@ -163,7 +166,7 @@ impl State {
         };
         // Disk limits protect other VMs, so a rollback must not undo them.
         let last_good = VmSpec { disk_limits: vm.spec.disk_limits, ..last_good };
-        self.set_rollout(name, Rollout { last_good, started_at: at, phase, reason: String::new() });
+        self.set_rollout(name, Rollout { last_good, started_at: at, phase, reason: String::new(), hold: None });
 
         if phase == RolloutPhase::Progressing {
             self.record_rollout_event(name, RolloutEvent::Started);
@@ -205,7 +208,8 @@ impl State {
             }
             RolloutPhase::Halted | RolloutPhase::RollingBack | RolloutPhase::RolledBack => before.is_same_release(spec),
             RolloutPhase::Progressing => before.is_same_release(spec) && before.update_policy == spec.update_policy,
-            RolloutPhase::Waiting | RolloutPhase::OnRestart => false,
+            // A host would refuse the same runners again.
+            RolloutPhase::Waiting | RolloutPhase::OnRestart => rollout.hold.is_some() && before.runners == spec.runners,
         };
         if !is_kept {
             return false;
@@ -263,13 +267,14 @@ impl State {
         self.set_replica_phase(id, ReplicaPhase::Ready { prior_restarts, probation });
     }
 
-    /// Rolls back the rollout in which the instance `failed` has failed, or halts it if the VM has volumes.
+    /// Rolls back the rollout in which the instance `failed` has failed, or halts it if the VM has data.
     fn fail_rollout(&mut self, failed: &InstanceId, rollout: Rollout, why: &str, at: Timestamp) {
         let name = &failed.vm;
         let reason: String = format!("{failed} {why}").chars().take(MAX_REASON_CHARS).collect();
 
-        let has_volumes = self.vm(name).is_some_and(|vm| vm.spec.disk_mib > 0) || rollout.last_good.disk_mib > 0;
-        if has_volumes && !self.adds_unused_root_volume(name, &rollout) {
+        let has_data =
+            self.vm(name).is_some_and(|vm| self.may_change_data(&vm.spec)) || self.may_change_data(&rollout.last_good);
+        if has_data && !self.adds_unused_root_volume(name, &rollout) {
             self.record_rollout_event(name, RolloutEvent::Halted { why: reason.clone() });
             self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, reason, ..rollout });
         } else {
@@ -277,6 +282,12 @@ impl State {
             // The failed instance is not running, so it can be rolled back immediately.
             self.begin_replica_update(failed, at);
         }
+    }
+
+    /// Returns whether a release may change data, and so is never left automatically. Below feature level 12, only
+    /// volumes count.
+    fn may_change_data(&self, spec: &VmSpec) -> bool {
+        if self.orders_runners() { spec.has_data() } else { spec.disk_mib > 0 }
     }
 
     /// Returns whether a user can start or retry this rollout. A rollback may never end, so it can be interrupted.
@@ -291,40 +302,69 @@ impl State {
             return Err(Refusal::NoPendingUpdate { vm: name.clone() });
         };
 
+        if self.is_behind_its_data(name) {
+            return Err(Refusal::UpdateGoesBack { vm: name.clone() });
+        }
+
+        if known.is_going_back() {
+            self.request_runners(name, &vm.spec, at);
+        } else if vm.spec.has_data() {
+            for (id, runner) in vm.spec.instances(name).zip(&vm.spec.runners) {
+                self.confirm_runner(&id, runner);
+            }
+        }
+        self.continue_rollout(name, &vm.spec, known, at);
+        Ok(Reply::Done)
+    }
+
+    /// Lets a rollout that is idle or rolling back go on to the `declared` spec.
+    fn continue_rollout(&mut self, name: &VmName, declared: &VmSpec, known: Rollout, at: Timestamp) {
         if known.phase != RolloutPhase::Halted {
-            let has_volumes = vm.spec.disk_mib > 0 || known.last_good.disk_mib > 0;
-            let is_final = has_volumes && !matches!(known.phase, RolloutPhase::RollingBack | RolloutPhase::RolledBack);
+            let has_data = self.may_change_data(declared) || self.may_change_data(&known.last_good);
+            let is_final = has_data && !known.is_going_back();
             let next = if is_final { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
             self.reset_replica_phases(name, next);
         }
 
         self.record_rollout_event(name, RolloutEvent::Started);
-        self.set_rollout(
-            name,
-            Rollout { started_at: at, phase: RolloutPhase::Progressing, reason: String::new(), ..known },
-        );
+        let phase = RolloutPhase::Progressing;
+        self.set_rollout(name, Rollout { started_at: at, phase, reason: String::new(), hold: None, ..known });
+        self.retry_refused(name);
 
         // Reset the baseline, so that earlier exits do not count against this attempt.
         let tried = self.instances_of(name).filter(|(_, instance)| instance.replica_phase().has_started());
         for id in tried.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.begin_replica_update(&id, at);
         }
-        Ok(Reply::Done)
     }
 
     /// Rolls a VM back to its previous spec at a user's request.
     pub(in crate::state) fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
-        if self.rollouts.get(name).is_some_and(|known| known.target(&vm.spec) == &known.last_good) {
-            return Err(Refusal::AlreadyRolledBack { vm: name.clone() });
+        if self.is_behind_its_data(name) {
+            // The declared spec is itself the earlier one, and has waited for this request.
+            self.request_runners(name, &vm.spec, at);
+            self.continue_rollout(name, &vm.spec, self.rollouts[name].clone(), at);
+            return Ok(Reply::Done);
+        }
+
+        if let Some(known) = self.rollouts.get(name).filter(|known| known.target(&vm.spec) == &known.last_good) {
+            let vm = name.clone();
+            return Err(if known.hold.is_some() {
+                Refusal::NoRollbackTarget { vm }
+            } else {
+                Refusal::AlreadyRolledBack { vm }
+            });
         }
         let last_good = match self.rollback_spec(name) {
             Some(spec) if vm.running => VmSpec { disk_limits: vm.spec.disk_limits, ..spec },
             _ => return Err(Refusal::NoRollbackTarget { vm: name.clone() }),
         };
 
-        let rollout = Rollout { last_good, started_at: at, phase: RolloutPhase::RollingBack, reason: String::new() };
-        self.begin_rollback(name, rollout, at);
+        self.request_runners(name, &last_good, at);
+        self.retry_refused(name);
+        let phase = RolloutPhase::RollingBack;
+        self.begin_rollback(name, Rollout { last_good, started_at: at, phase, reason: String::new(), hold: None }, at);
         Ok(Reply::Done)
     }
 
@@ -395,7 +435,7 @@ impl State {
         self.set_replica_phase(id, ReplicaPhase::Updating(start));
     }
 
-    fn set_rollout(&mut self, name: &VmName, rollout: Rollout) {
+    pub(super) fn set_rollout(&mut self, name: &VmName, rollout: Rollout) {
         self.rollouts.insert(name.clone(), rollout);
         self.dirty.rollouts.insert(name.clone());
     }
@@ -409,11 +449,11 @@ impl State {
         }
     }
 
-    fn set_replica_phase(&mut self, id: &InstanceId, replica_phase: ReplicaPhase) {
+    pub(super) fn set_replica_phase(&mut self, id: &InstanceId, replica_phase: ReplicaPhase) {
         self.update_instance(id, |extras| extras.replica_phase = replica_phase);
     }
 
-    fn record_rollout_event(&mut self, vm: &VmName, what: RolloutEvent) {
+    pub(super) fn record_rollout_event(&mut self, vm: &VmName, what: RolloutEvent) {
         self.dirty.new_events.push(EventKind::Rollout { vm: vm.clone(), what });
     }
 }

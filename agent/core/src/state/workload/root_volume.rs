@@ -95,9 +95,9 @@ impl State {
         }
     }
 
-    /// Returns whether a rollout adds a root volume to a VM without volumes, and no client can have stored data there.
+    /// Returns whether a rollout adds a root volume to a VM without data, and no client can have stored data there.
     pub(super) fn adds_unused_root_volume(&self, name: &VmName, rollout: &Rollout) -> bool {
-        rollout.last_good.disk_mib == 0
+        !rollout.last_good.has_data()
             && self.vm(name).is_some_and(|vm| vm.spec.root_volume)
             && !self.may_have_served_update(name)
     }

@@ -1,5 +1,6 @@
 //! VMs and their owners (the manifest or the CLI), and the propagation of VM changes to instances.
 
+use blixard_model::author::Author;
 use blixard_model::command::{Presence, Reply};
 use blixard_model::manifest::{InvalidField, MAX_VMS, Manifest, VmSpec};
 use blixard_model::refusal::Refusal;
@@ -85,6 +86,7 @@ impl State {
         spec: &VmSpec,
         running: bool,
         must: Option<Presence>,
+        author: &Author,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         Manifest::new([(name.clone(), spec.clone())].into())
@@ -109,7 +111,9 @@ impl State {
         if let Some((runner, owner)) = taken {
             return Err(Refusal::RunnerInUse { vm: name.clone(), runner: runner.clone(), owner: owner.clone() });
         }
-        self.set_vm(name, Some(&Vm { owner: Owner::Cli, running, spec: spec.clone() }), at);
+        self.record_release(name, Some(spec), author, at);
+        let choice = self.request_choice(at);
+        self.declare_vm(name, Some(&Vm { owner: Owner::Cli, running, spec: spec.clone() }), choice, at);
         Ok(Reply::Done)
     }
 
@@ -134,6 +138,7 @@ impl State {
         if self.vm_header(name).ok_or_else(|| unknown(name))?.owner == Owner::Manifest {
             return Err(Refusal::VmOwnedByManifest { vm: name.clone() });
         }
+        self.record_release(name, None, &Author::default(), at);
         self.set_vm(name, None, at);
         Ok(Reply::Done)
     }
@@ -165,6 +170,7 @@ impl State {
             self.review_check_records(name, &before.spec, &vm.spec);
         }
         self.roll_out(name, before.as_ref(), vm, at);
+        self.retry_refused(name);
 
         let own = self.instances_of(name).map(|(id, _)| id);
         for id in own.filter(|id| !self.is_desired(id)).cloned().collect::<Vec<_>>() {

@@ -227,6 +227,7 @@ impl World {
                 UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance,
                 UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => &unit.instance,
                 UnitChange::StopTask(_) | UnitChange::StartTask(_) => unreachable!("there are no tasks"),
+                UnitChange::RecordRunner(..) => unreachable!("no VM has data"),
                 UnitChange::ReceiveVm(..) | UnitChange::DiscardVm(..) => unreachable!("no guest migrates"),
             };
             grouped.entry(instance.clone()).or_default().push_back(action.change);
@@ -273,6 +274,7 @@ impl World {
             Some(UnitChange::SetAside(..) | UnitChange::StopTask(_) | UnitChange::StartTask(_)) => {
                 unreachable!("there are no tasks")
             }
+            Some(UnitChange::RecordRunner(..)) => unreachable!("no VM has data"),
             Some(UnitChange::ReceiveVm(..) | UnitChange::DiscardVm(..)) => unreachable!("no guest migrates"),
             None => {}
         }

@@ -240,6 +240,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::DrainLive { .. }
         | Command::ForgetChosenNode { .. }
         | Command::ReportSuspension { .. }
+        | Command::ReportHold { .. }
         | Command::StepShutdown { .. }
         | Command::DecideFloating { .. }
         | Command::DecideScheduling { .. }

@@ -122,6 +122,9 @@ pub(crate) fn why_down(forecast: &Forecast, capacity: &Capacity, id: &InstanceId
 
 /// Returns why a rollout has come to rest without updating every replica.
 pub(crate) fn why_not_updated(vm: &VmName, rollout: &Rollout) -> String {
+    if let Some(hold) = &rollout.hold {
+        return format!("the update of {vm} is held, because {}", super::held_updates::reason(hold));
+    }
     match rollout.phase {
         RolloutPhase::Waiting => format!("the update of {vm} waits for `blixard vm update {vm}`"),
         RolloutPhase::OnRestart => format!("{vm} is updated only when it restarts"),

@@ -140,6 +140,7 @@ fn explain_instance(
         floating: super::floating::explained(state, &id.vm),
         migration: migrations::explained(state, id),
         readiness: super::health::explained(inner, spec.and_then(|spec| spec.ready.as_ref())),
+        releases: super::releases::of_instance(state, id),
         rehearsal: String::new(),
         exposures: Vec::new(),
         rules: state.rules(&id.vm).map_or_default(ToString::to_string),
@@ -197,6 +198,7 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
     let declared = state.declaring_vm(id);
     let vm = declared.as_deref();
     let (shown, since, reason) = shown_state(state, id, inner, vm);
+    let reason = super::held_updates::refusal(state, id).filter(|_| state.health(id).is_some()).unwrap_or(reason);
     let placement = inner.placement.as_deref();
     let kept = kept_spec(state, id);
     let spec = kept.as_ref().or(vm.map(|vm| &vm.spec));

@@ -9,9 +9,9 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::RolloutPhase as ShownPhase;
 
-use super::count;
 use super::health::is_in_crash_loop;
 use super::maintenance::shortfall_text;
+use super::{count, held_updates};
 
 /// Returns the unfinished rollouts, and a problem for each that has failed or cannot continue.
 pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Problem>) {
@@ -24,6 +24,7 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         let is_blocked = rollout.reason.is_empty() && hint.is_some();
 
         problems.extend(failure(state, vm, rollout));
+        problems.extend(held_updates::problem(state, vm));
         problems.extend(unused_root_volume(state, vm));
         let drops_root_volume = state.awaits_root_volume_drop(vm);
         if drops_root_volume {
@@ -45,7 +46,9 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         let needed = state.instances_of(vm).take(replicas).filter(|(id, _)| !state.is_spare(id));
         let ready =
             state.instances_of(vm).filter(|(id, instance)| usize::from(id.replica) < replicas && is_ready(instance));
-        let reason = if drops_root_volume {
+        let reason = if let Some(hold) = state.update_hold(vm) {
+            held_updates::reason(hold)
+        } else if drops_root_volume {
             format!("it would drop the root volume; run `blixard vm update {vm}`")
         } else if is_blocked {
             format!("waiting for {waiting_for}")
@@ -173,7 +176,7 @@ fn failure(state: &State, vm: &VmName, rollout: &Rollout) -> Option<Problem> {
         RolloutPhase::Halted => (
             ProblemCode::UpdateHalted,
             "has halted",
-            format!("run `blixard vm rollback {vm}` to start the previous one on the same volumes"),
+            format!("run `blixard vm rollback {vm}` to start the previous one on the same data"),
         ),
         _ => (ProblemCode::UpdateRolledBack, "was rolled back", format!("retry with `blixard vm update {vm}`{when}")),
     };

@@ -12,7 +12,7 @@ const FAMILIES: [&[Code]; 7] = [
     &[Code::FenceUnavailable, Code::WatchdogMissing],
     &[Code::InstanceDown, Code::InstanceFailed, Code::InstanceUnready, Code::InstanceCrashLoop],
     &[Code::ManifestOutdated, Code::ManifestPending],
-    &[Code::UpdateWaiting, Code::UpdateHalted, Code::UpdateRolledBack],
+    &[Code::UpdateWaiting, Code::UpdateHalted, Code::UpdateHeld, Code::UpdateRolledBack],
     &[
         Code::StandbyMissing,
         Code::StandbyOutOfSync,

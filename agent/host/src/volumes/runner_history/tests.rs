@@ -98,7 +98,7 @@ fn abandoned_volumes_keep_their_history_to_themselves() {
 
 #[test]
 fn any_runner_may_follow_a_restore_and_then_the_older_ones_are_refused_again() {
-    for (next, earlier) in [(1, vec![2]), (2, vec![1]), (3, vec![1, 2])] {
+    for (next, earlier) in [(1, vec![1, 2]), (2, vec![1]), (3, vec![1, 2])] {
         let (_dir, volumes) = host(&[1, 2, 3]);
         let _staged = stage(&volumes, 2);
         volumes.replace_with_staged(&db()).unwrap();

@@ -1,5 +1,6 @@
 use blixard_model::command::{Command, Entry, ManifestOrigin};
 use blixard_model::manifest::AdoptionPolicy;
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Level, NodeId};
 use proptest::prelude::*;
 
@@ -16,7 +17,13 @@ fn variant(number: u8) -> Manifest {
 }
 
 fn host(node: u64) -> ManifestOrigin {
-    ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: 0 }
+    ManifestOrigin::Host {
+        node: NodeId(node),
+        activated: true,
+        authority: false,
+        carried: 0,
+        number: ChoiceNumber::default(),
+    }
 }
 
 fn user() -> ManifestOrigin {
@@ -24,7 +31,7 @@ fn user() -> ManifestOrigin {
 }
 
 fn offer(manifest: &Manifest, from: ManifestOrigin) -> Command {
-    Command::OfferManifestHash { hash: manifest.hash(), from }
+    Command::OfferManifestHash { hash: manifest.hash(), from, author: <_>::default() }
 }
 
 /// Returns the list of parts, followed by all parts.

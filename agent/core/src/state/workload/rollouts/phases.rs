@@ -5,6 +5,8 @@ use blixard_model::manifest::VmSpec;
 use blixard_model::types::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::state::{Instance, UpdateHold};
+
 /// A change to a VM's spec that has not reached all of its instances.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rollout {
@@ -15,6 +17,9 @@ pub struct Rollout {
     pub phase: RolloutPhase,
     /// The reason for a halt or rollback; empty if nothing failed or a user requested the rollback.
     pub reason: String,
+    /// Why the rollout waits, if a host has refused the declared runner.
+    #[serde(default, with = "format::since_12")]
+    pub hold: Option<Box<UpdateHold>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -103,17 +108,21 @@ impl Rollout {
         matches!(self.phase, RolloutPhase::Progressing | RolloutPhase::RollingBack)
     }
 
-    /// Returns whether a replica in this phase stays unchanged until the rollout reaches it.
-    pub(in crate::state) fn holds_back(&self, replica_phase: ReplicaPhase) -> bool {
-        self.phase != RolloutPhase::Probation && !replica_phase.has_started()
+    /// Returns whether the target is the last good spec.
+    pub const fn is_going_back(&self) -> bool {
+        matches!(self.phase, RolloutPhase::RollingBack | RolloutPhase::RolledBack)
+    }
+
+    /// Returns whether an instance stays unchanged until the rollout reaches it. One whose runner was refused is down,
+    /// and so may get another at once.
+    pub(in crate::state) fn holds_back(&self, instance: &Instance) -> bool {
+        let is_refused = instance.placement.as_ref().is_some_and(|placement| placement.is_refused);
+        self.phase != RolloutPhase::Probation && !instance.replica_phase().has_started() && !is_refused
     }
 
     /// Returns the spec that all instances converge to, unless a user intervenes.
     pub fn target<'a>(&'a self, declared: &'a VmSpec) -> &'a VmSpec {
-        match self.phase {
-            RolloutPhase::RollingBack | RolloutPhase::RolledBack => &self.last_good,
-            _ => declared,
-        }
+        if self.is_going_back() { &self.last_good } else { declared }
     }
 
     /// Returns the target spec of one replica. A replica that the good spec lacks uses the newest spec.

@@ -1,1 +1,0 @@
-echo 0 > /proc/sys/net/ipv4/ip_forward
