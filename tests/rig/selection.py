@@ -39,6 +39,7 @@ QUICK_SCENARIOS = {
         "a_changed_vm_is_updated_one_replica_at_a_time",
         "the_templates_service_fails_over",
     ],
+    "Forward only": ["a_restore_downgrades_no_vm"],
     "Explainability": ["a_host_without_room_gets_nothing"],
 }
 QUICK = {*QUICK_GROUPS, *(name for names in QUICK_SCENARIOS.values() for name in names)}

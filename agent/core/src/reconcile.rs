@@ -20,7 +20,7 @@ mod reports;
 mod starts;
 
 pub use health::{ignore_advisory_checks, liveness_checks, readiness_checks};
-pub use held_updates::{NextUse, next_uses, report_hold};
+pub use held_updates::{next_uses, report_hold};
 pub use migration_orders::migration_orders;
 use migrations::Verdict;
 pub use migrations::report_reception;

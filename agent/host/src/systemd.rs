@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime};
 
 use blixard_model::command::{SavedFiles, VolumeDirectory};
 use blixard_model::fence::{FenceRefusal, FenceReply, FenceRequest};
-use blixard_model::runner_history::{DataPlace, RunnerHistory};
+use blixard_model::runner_history::{NextUse, RunnerHistory};
 use blixard_model::types::{ExitCause, Failover, Hash, InstanceId, NodeEpoch, StorePath, TaskId, Timestamp};
 use blixard_model::unit::{ExitRecord, GuestAccess, Observed, TaskUnit, UnitChange, UnitPhase, Usage, VmUnit, Volumes};
 use blixard_sys::wall_clock;
@@ -371,8 +371,8 @@ impl<N: NixStore> Units for Systemd<N> {
         Ok(Observed { stopped: self.stopped.recent(), mobility: self.mobility.of(&observed), ..observed })
     }
 
-    async fn runner_histories(&self, places: BTreeMap<InstanceId, DataPlace>) -> BTreeMap<InstanceId, RunnerHistory> {
-        self.histories.read_all(places).await
+    async fn runner_histories(&self, uses: Vec<NextUse>) -> BTreeMap<InstanceId, RunnerHistory> {
+        self.histories.read_all(uses).await
     }
 
     fn is_prepared(&self, vm: &VmUnit) -> bool {

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Generation, Hash, Level, StorePath};
+use crate::types::{Generation, Hash, InstanceId, Level, StorePath};
 use crate::unit::VmUnit;
 
 /// The feature level from which runners are chosen in order, and hosts hold updates.
@@ -48,6 +48,14 @@ pub enum DataPlace {
     Shared,
     /// Only directories or devices of the host.
     Host,
+}
+
+/// An instance with data, and the runner that is to use that data next.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NextUse {
+    pub instance: InstanceId,
+    pub runner: StorePath,
+    pub place: DataPlace,
 }
 
 /// The runners that have been started on an instance's data.

@@ -10,7 +10,7 @@ use blixard_host::nix::NixError;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, Units, UnitsError};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::command::VolumeDirectory;
-use blixard_model::runner_history::{DataPlace, RunnerHistory};
+use blixard_model::runner_history::{NextUse, RunnerHistory};
 use blixard_model::types::{Exit, Generation, InstanceId, StorePath};
 use blixard_model::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitChange, UnitPhase, Usage, VmUnit};
 use tokio::sync::watch;
@@ -92,7 +92,7 @@ impl Units for FakeUnits {
         runner.as_str().contains("bridged")
     }
 
-    async fn runner_histories(&self, _: BTreeMap<InstanceId, DataPlace>) -> BTreeMap<InstanceId, RunnerHistory> {
+    async fn runner_histories(&self, _: Vec<NextUse>) -> BTreeMap<InstanceId, RunnerHistory> {
         self.state().runner_histories.clone()
     }
 

@@ -63,6 +63,7 @@ fn with_samples(command: &str) -> String {
             "command" => "logs",
             "flags" => "",
             "kind" => "node",
+            "token_id" => "0123456789abcdef",
             "role" => "viewer",
             "target" => "restic",
             "task" => "task-1",

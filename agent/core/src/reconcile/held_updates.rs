@@ -2,20 +2,12 @@
 //! before the running guest is stopped.
 
 use blixard_model::command::Command;
-use blixard_model::runner_history::{DataPlace, HoldCause, HoldReport, RunnerHistory};
-use blixard_model::types::{InstanceId, Need, NodeId, StorePath};
+use blixard_model::runner_history::{DataPlace, HoldCause, HoldReport, NextUse, RunnerHistory};
+use blixard_model::types::{InstanceId, Need, NodeId};
 use blixard_model::unit::{Observed, UnitChange, UnitPhase, VmUnit};
 
 use super::{Reason, UnitAction};
 use crate::state::{Placement, State};
-
-/// An instance with data, and the runner that is to use that data next.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NextUse {
-    pub instance: InstanceId,
-    pub runner: StorePath,
-    pub place: DataPlace,
-}
 
 /// Returns what this node must examine before it starts or stops anything.
 pub fn next_uses(node: NodeId, state: &State) -> impl Iterator<Item = NextUse> {

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::reconcile::{self, KnownAttempts, NextUse, UnitAction};
+use blixard_core::reconcile::{self, KnownAttempts, UnitAction};
 use blixard_core::state::{Absence, State};
 use blixard_model::command::{Command, ManifestOrigin, NodeInfo, RunnerInventory};
-use blixard_model::runner_history::RunnerHistory;
+use blixard_model::runner_history::{NextUse, RunnerHistory};
 use blixard_model::types::{
     ClusterEpoch, Exit, Failover, Hash, Hypervisor, InstanceId, Need, NodeId, Nonce, Resources, RestartPolicy,
     StorePath,

@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
-use blixard_core::reconcile::{NextUse, next_uses};
+use blixard_core::reconcile::next_uses;
 use blixard_core::state::{RolloutPhase, StartBlocker, State};
 use blixard_model::command::{Command, Entry, RolloutStep, SchedulingDecision};
-use blixard_model::runner_history::{ChoiceNumber, RunnerHistory};
+use blixard_model::runner_history::{ChoiceNumber, NextUse, RunnerHistory};
 use blixard_model::types::{Generation, InstanceId, NodeId};
 use blixard_model::unit::{Observed, UnitPhase};
 use blixard_testkit::sim::seeds::assert_violates;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::reconcile::{NextUse, UnitAction};
+use blixard_core::reconcile::UnitAction;
 use blixard_host::runner::{Runner, data_directories};
 use blixard_host::systemd::Units;
 use blixard_model::command::MAX_MESSAGE_CHARS;
+use blixard_model::runner_history::NextUse;
 use blixard_model::types::InstanceId;
 use blixard_model::unit::{Observed, VmUnit};
 
@@ -23,8 +24,7 @@ pub struct DataExamination {
 impl DataExamination {
     /// Adds to `observed` what is known about these `uses` of data.
     pub async fn run(units: &impl Units, uses: Vec<NextUse>, observed: &mut Observed) -> Self {
-        let places = uses.iter().map(|next| (next.instance.clone(), next.place)).collect();
-        observed.runner_histories = units.runner_histories(places).await;
+        observed.runner_histories = units.runner_histories(uses.clone()).await;
 
         let mut unfetched = BTreeSet::new();
         for NextUse { instance, runner, .. } in &uses {

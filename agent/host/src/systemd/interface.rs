@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use blixard_model::command::{SavedFiles, VolumeDirectory};
-use blixard_model::runner_history::{DataPlace, RunnerHistory};
+use blixard_model::runner_history::{NextUse, RunnerHistory};
 use blixard_model::types::{ExitCause, Hash, InstanceId, StorePath};
 use blixard_model::unit::{GuestAccess, Observed, UnitChange, Usage, VmUnit};
 use tokio::net::UnixStream;
@@ -34,10 +34,7 @@ pub trait Units: Send + Sync + 'static {
     /// Returns the history of each instance's data, if it has one. While the disk hangs, returns the previous result.
     ///
     /// This host knows the history on shared storage only once it has tried to start the instance.
-    fn runner_histories(
-        &self,
-        _: BTreeMap<InstanceId, DataPlace>,
-    ) -> impl Future<Output = BTreeMap<InstanceId, RunnerHistory>> + Send {
+    fn runner_histories(&self, _: Vec<NextUse>) -> impl Future<Output = BTreeMap<InstanceId, RunnerHistory>> + Send {
         async { BTreeMap::new() }
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_model::runner_history::{DataPlace, RunnerChoice, RunnerHistory};
+use blixard_model::runner_history::{DataPlace, NextUse, RunnerChoice, RunnerHistory};
 use blixard_model::types::{BootTime, InstanceId, StorePath};
 use blixard_model::unit::VmUnit;
 use blixard_sys::boot_time;
@@ -54,12 +54,12 @@ impl RunnerHistories {
         Self { run_dir, volumes, permit: Arc::new(Semaphore::new(1)), last_read: Arc::default() }
     }
 
-    /// Returns the histories of those `instances` that have one.
-    pub async fn read_all(&self, instances: BTreeMap<InstanceId, DataPlace>) -> BTreeMap<InstanceId, RunnerHistory> {
-        if instances.is_empty() {
+    /// Returns the histories of the data of those `uses` that has one.
+    pub async fn read_all(&self, uses: Vec<NextUse>) -> BTreeMap<InstanceId, RunnerHistory> {
+        if uses.is_empty() {
             return BTreeMap::new();
         }
-        let read = self.read_in_background(instances).await;
+        let read = self.read_in_background(uses).await;
         let mut last_read = self.last_read.lock().expect("copying the histories does not panic");
         if let Some(read) = read {
             *last_read = read;
@@ -68,17 +68,14 @@ impl RunnerHistories {
     }
 
     /// Reads on a thread of its own, because the runtime would wait for one of its blocking threads at shutdown.
-    async fn read_in_background(
-        &self,
-        instances: BTreeMap<InstanceId, DataPlace>,
-    ) -> Option<BTreeMap<InstanceId, RunnerHistory>> {
+    async fn read_in_background(&self, uses: Vec<NextUse>) -> Option<BTreeMap<InstanceId, RunnerHistory>> {
         let permit = Arc::clone(&self.permit).try_acquire_owned().ok()?;
         let (sender, result) = oneshot::channel();
         let histories = self.clone();
         let read = move || {
             let now = boot_time::now();
-            let read_one = |(id, place)| histories.read(&id, place, now).map(|history| (id, history));
-            let found = instances.into_iter().filter_map(read_one).collect();
+            let read_one = |next: NextUse| histories.read(&next, now).map(|history| (next.instance, history));
+            let found = uses.into_iter().filter_map(read_one).collect();
             drop(permit);
             sender.send(found)
         };
@@ -87,9 +84,13 @@ impl RunnerHistories {
     }
 
     /// Returns the stored history, with a recent choice that is not stored yet.
-    fn read(&self, instance: &InstanceId, place: DataPlace, now: BootTime) -> Option<RunnerHistory> {
+    fn read(&self, next: &NextUse, now: BootTime) -> Option<RunnerHistory> {
+        let NextUse { instance, runner, place } = next;
+        let place = *place;
         let Stored { history, restore_id, .. } = self.stored(instance, place);
-        let Some(chosen) = self.chosen(instance) else { return history };
+
+        // A choice that was given up before it was stored has never reached the data, and must not refuse its successor.
+        let Some(chosen) = self.chosen(instance).filter(|chosen| chosen.runner == *runner) else { return history };
 
         // On shared storage, it is the monitor that tries again.
         let is_recent = place == DataPlace::Shared || now < chosen.at.after(RETRY_INTERVAL);

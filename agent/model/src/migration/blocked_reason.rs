@@ -84,7 +84,9 @@ impl fmt::Display for BlockedReason {
             Self::NotRunning => return f.write_str("it is not running"),
             Self::Unexamined => return f.write_str("its host has not examined its runner"),
             Self::Runner(blocker) => return blocker.fmt(f),
-            Self::UpdatePending => return f.write_str("it has a pending update, which a restart applies"),
+            Self::UpdatePending => {
+                return f.write_str("it has a pending update, which a restart applies unless it is held");
+            }
             Self::LocalVolumes => (
                 "its volumes stay on its host".to_owned(),
                 "pass --with-volumes, or set volumes.moveOnDrain or volumes.replicas = 2".to_owned(),

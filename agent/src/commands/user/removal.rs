@@ -85,10 +85,10 @@ fn grants_access(token: &proto::Token) -> bool {
     }
 }
 
-fn token_line(token @ proto::Token { id, node, .. }: &proto::Token) -> String {
+fn token_line(token @ proto::Token { id: token_id, node, .. }: &proto::Token) -> String {
     if token.state() == Some(TokenState::Used) {
-        format!("token {id}: the host {node} has joined with it")
+        format!("token {token_id}: the host {node} has joined with it")
     } else {
-        format!("token {id} (unused): `blixard token revoke {id}`")
+        format!("token {token_id} (unused): `blixard token revoke {token_id}`")
     }
 }

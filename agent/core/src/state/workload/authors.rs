@@ -143,10 +143,7 @@ impl State {
         let record = self.release_record(name);
         let remembered = record.as_ref().and_then(|record| record.with_spec(spec)?.revision.as_ref());
         let revision = author.revision_of(name).or(remembered).cloned();
-        // After a restore, the manifest of `deploy --vm` also brings back what others had deployed before it.
-        let is_own = author.vms.is_empty() || author.vms.contains(name);
-        let person = if is_own { author.person.clone() } else { String::new() };
-        let declared = Declaration { spec, release: Release { at, person, revision } };
+        let declared = Declaration { spec, release: Release { at, person: author.person.clone(), revision } };
 
         let mut replaced = Vec::new();
         if let Some(record) = record

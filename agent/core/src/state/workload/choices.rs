@@ -65,6 +65,11 @@ impl State {
             ManifestOrigin::Host { number, .. } if self.is_lost_manifest(number) => {
                 RunnerChoice { number, is_asked: false, is_confirmed: false }
             }
+            // This may be a new installation of an old configuration, so it must not outrank what the absent hosts bring.
+            ManifestOrigin::Host { activated: false, .. } if !self.absent().is_empty() => {
+                let number = self.numbered_manifest().map_or_default(|current| current.number);
+                RunnerChoice { number, ..RunnerChoice::default() }
+            }
             ManifestOrigin::Host { activated: false, .. } => {
                 RunnerChoice { is_asked: false, ..self.request_choice(at) }
             }

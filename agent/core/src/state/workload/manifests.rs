@@ -468,7 +468,10 @@ impl State {
             // A VM that a user stopped stays stopped.
             let running = self.vm_header(name).is_none_or(|vm| vm.running);
             let vm = after.get(name).map(|spec| Vm { owner: Owner::Manifest, running, spec: (*spec).clone() });
-            self.record_release(name, after.get(name).copied(), &author, at);
+            // After a restore, the manifest of `deploy --vm` also brings back what others had deployed before it.
+            let is_of_others = is_lost && !author.vms.is_empty() && !author.vms.contains(name);
+            let own_author = if is_of_others { &Author::default() } else { &author };
+            self.record_release(name, after.get(name).copied(), own_author, at);
             self.declare_vm(name, vm.as_ref(), choice, at);
             if is_lost {
                 self.skip_restored_spec(name);

@@ -20,12 +20,25 @@ impl RunnerHistories {
     }
 
     fn current(&self, place: DataPlace) -> Option<RunnerHistory> {
-        self.read(&db(), place, boot_time::now())
+        let runner = self.chosen(&db()).map_or(release(1), |chosen| chosen.runner);
+        self.read(&NextUse { instance: db(), runner, place }, boot_time::now())
     }
 
     fn await_replacement(&self) {
         run_dir::write(&self.run_dir.volume_replacement(&db()), &None::<StorePath>).unwrap();
     }
+}
+
+fn next_use(number: u64, place: DataPlace) -> NextUse {
+    NextUse { instance: db(), runner: release(number), place }
+}
+
+#[test]
+fn a_choice_that_the_shared_storage_has_not_seen_does_not_refuse_the_runner_that_replaces_it() {
+    let (_dir, host) = host(&[]);
+    host.choose(DataPlace::Shared, 2).unwrap();
+    let read = |number| host.read(&next_use(number, DataPlace::Shared), boot_time::now());
+    assert_eq!([read(1), read(2)], [None, Some(RunnerHistory::new(release(2), booted(2)))]);
 }
 
 fn unit(number: u64) -> VmUnit {
@@ -38,7 +51,7 @@ fn a_choice_that_a_full_disk_has_not_stored_is_due_again_only_after_a_while() {
     block_writes(&host.volumes);
     host.record(&db(), VOLUMES, &release(1), booted(7)).unwrap();
     assert_eq!(host.current(VOLUMES).unwrap().choice, booted(7));
-    assert_eq!(host.read(&db(), VOLUMES, boot_time::now().after(RETRY_INTERVAL)).unwrap().choice, booted(1));
+    assert_eq!(host.read(&next_use(1, VOLUMES), boot_time::now().after(RETRY_INTERVAL)).unwrap().choice, booted(1));
 
     host.choose(VOLUMES, 8).unwrap_err();
     assert_eq!(host.current(VOLUMES).unwrap().runner, release(1));
@@ -130,7 +143,7 @@ async fn a_live_update_waits_until_the_shared_storage_has_recorded_it() {
 #[tokio::test]
 async fn a_disk_that_hangs_leaves_the_histories_that_were_read_last() {
     let (dir, host) = host(&[1, 2]);
-    let instances = BTreeMap::from([(db(), VOLUMES)]);
+    let instances = vec![next_use(1, VOLUMES)];
     let known = BTreeMap::from([(db(), host.current(VOLUMES).unwrap())]);
     host.last_read.lock().unwrap().clone_from(&known);
 

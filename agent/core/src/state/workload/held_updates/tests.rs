@@ -1,7 +1,7 @@
 use blixard_model::command::{Command, ManifestOrigin, ManifestReply};
 use blixard_model::manifest::UpdatePolicy;
 use blixard_model::runner_history::{ChoiceNumber, RunnerHistory};
-use blixard_model::types::{Failover, Level, Priority};
+use blixard_model::types::{Failover, Level, NodeRole, Priority};
 use blixard_model::unit::{Observed, ObservedVm, UnitChange, UnitPhase};
 
 use super::*;
@@ -253,6 +253,19 @@ fn a_restore_does_not_bring_back_a_manifest_that_was_taken_back() {
 
     site.boot(1, newest);
     assert!(matches!(site.boot(2, undone), Reply::Manifest { result: ManifestReply::Held, .. }));
+}
+
+#[test]
+fn the_manifest_of_a_reinstalled_host_does_not_outrank_those_of_the_absent_ones() {
+    let mut site = Site::new(UpdatePolicy::Rolling);
+    site.cluster.join(2, NodeRole::Server);
+    let backup = site.cluster.clone();
+    site.deploy(3);
+    let newest = site.manifest_number();
+    site.restore(&backup);
+
+    site.boot(2, ChoiceNumber::default());
+    assert!(matches!(site.boot(3, newest), Reply::Manifest { result: ManifestReply::Applied, .. }));
 }
 
 #[test]
