@@ -238,6 +238,12 @@ def _(block):
     run(block)
 
 
+@prepares("user rm ann")
+def _(block):
+    alpha.succeed(f"cd {HOME}; blixard user add ann --role admin")
+    run(block)
+
+
 @prepares("rotate-ca")
 def _(block):
     subprocess.run(
