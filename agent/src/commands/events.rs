@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(
             line(&lines[1], true, true),
             "{\"number\":7,\"index\":9,\"at\":1700000000999,\"kind\":\"placed\",\"instance\":null,\"vm\":null,\
-             \"node\":\"beta\",\"reason\":null,\"person\":null}\n"
+             \"node\":\"beta\",\"reason\":null,\"person\":null,\"release\":null}\n"
         );
     }
 }
