@@ -240,7 +240,7 @@ def _(block):
 
 @prepares("user rm ann")
 def _(block):
-    alpha.succeed(f"cd {HOME}; blixard user add ann --role admin")
+    # An example of the command-line reference has added that user by now.
     run(block)
 
 
