@@ -71,6 +71,7 @@ in
   "an empty list of the host's paths is in the runner too" = {
     vm = {
       hostPaths = [ ];
+      stateless = true;
       config = { };
     };
     holds = { entry, replica, ... }: isPortable entry && replica.binScripts.blixard-host-paths == "";
