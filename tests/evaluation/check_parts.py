@@ -111,10 +111,14 @@ class Parts(unittest.TestCase):
     def test_hosts_and_the_checks_across_vms_read_only_the_parts(self):
         names = list(self.whole["manifest"]["vms"])
         evaluated = Flake(self.hosts).evaluate_vms(names)
-        # These VMs have no options that would be valid.
-        self.declare("vms = lib.mkForce { " + " ".join(f"{name} = {{ }};" for name in names) + " };")
         with mock.patch.object(Flake, "_evaluate_each", return_value=evaluated):
-            self.assertEqual(Flake(self.hosts).evaluate_systems(self.hosts), self.whole["systems"])
+            # A system records whether its tree is dirty, so both evaluations need an uncommitted change.
+            self.declare("")
+            expected = Flake(self.hosts).evaluate_systems(self.hosts)
+            check_install.shell("git checkout .", Path())
+            # These VMs have no options that would be valid.
+            self.declare("vms = lib.mkForce { " + " ".join(f"{name} = {{ }};" for name in names) + " };")
+            self.assertEqual(Flake(self.hosts).evaluate_systems(self.hosts), expected)
 
     def test_an_amendment_of_each_vm_evaluates_only_that_and_gives_the_whole_manifest(self):
         Path("edition").write_text("second")
