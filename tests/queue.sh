@@ -29,7 +29,7 @@ job() (
 
 # Runs the jobs on standard input and reports each. Fails if one of them fails.
 run_jobs() {
-  python3 -B "$here/rig/jobs.py" "$target/test-logs" "$results" && return
+  python3 -B "$here/queue/run_jobs.py" "$target/test-logs" "$results" && return
   grep -q '^FAILED ' "$results" || report "FAILED  the queue exited before running all jobs"
   return 1
 }
@@ -43,7 +43,7 @@ check() {
   step "$@"
 }
 
-# enqueue NAME COMMAND...: adds a job for run_queue. tests/rig/weights.py has its weight.
+# enqueue NAME COMMAND...: adds a job for run_queue. tests/rig/suite/weights.py has its weight.
 enqueue() { enqueue_after "" "$@"; }
 
 # enqueue_after PREREQUISITE NAME COMMAND...

@@ -1,4 +1,4 @@
-# What the module renders for the root volume of a guest that has no line about storage. ../rig/root_guest.py boots from it.
+# What the module renders for the root volume of a guest that has no line about storage. ../rig/guests/root_volume.py boots from it.
 {
   lib,
   # microvm.nix's source

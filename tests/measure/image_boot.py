@@ -1,6 +1,6 @@
 """The boot of a Debian cloud image under Blixard, against the same QEMU command by hand, until cloud-init has finished."""
 
-from cloud_image import cloud_image
+from guests.cloud_image import cloud_image
 from image_vms import image_manifest
 
 ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "4"))

@@ -4,7 +4,7 @@ import urllib.request
 from pathlib import Path
 
 from browser import Browser, expect, weigh
-from crowd import Crowd
+from machines.large_cluster import Crowd
 
 time_limit(900)
 PAGES, SECONDS = 10, 20

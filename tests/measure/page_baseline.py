@@ -9,7 +9,7 @@ import statistics
 import subprocess
 
 from browser import Browser, expect
-from crowd import Crowd, name
+from machines.large_cluster import Crowd, name
 
 time_limit(900)
 HOSTS = 300

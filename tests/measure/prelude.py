@@ -3,7 +3,7 @@
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 
-from qmp import Monitor
+from guests.qmp import Monitor
 
 servers = [alpha, beta, gamma]
 IDLE = {"microvm-run": "#!/bin/sh\nexec sleep infinity\n", "microvm-shutdown": "#!/bin/sh\nkill $MAINPID\n"}

@@ -6,9 +6,17 @@ Each condition must hold for two minutes at its supported value. It is then wors
 import re
 from contextlib import contextmanager
 
+from machines.slowness import (
+    bulk_traffic,
+    long_round_trips,
+    narrow_link,
+    packet_loss,
+    prepare_slow_syncs,
+    slow_syncs,
+    use_cubic,
+)
 from manifests import MANIFEST
 from power import DATA_DIR, Disk
-from slowness import bulk_traffic, long_round_trips, narrow_link, packet_loss, prepare_slow_syncs, slow_syncs, use_cubic
 
 SUPPORTED_SECONDS = 120
 STEP_SECONDS = 40

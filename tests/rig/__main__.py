@@ -17,16 +17,16 @@ import os
 import subprocess
 import sys
 
-from arguments import hosts_of
+from suite.arguments import hosts_of
 from cache import CACHE
-from catalog import on_request
+from suite.catalog import on_request
 from driver import measure, prepare, run_scenario, run_script
 from host import shell_in
 from install import agent_binary, claims, parts
 from isolation import find_host, is_isolated, isolate
-from jobs import SCENARIO, Job, describe, run_jobs
-from selection import Suite
-from weights import weight_of
+from suite.jobs import SCENARIO, Job, describe, run_jobs
+from suite.selection import Suite
+from suite.weights import weight_of
 
 
 def run_all(scenarios: list[str]) -> list[str]:

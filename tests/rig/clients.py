@@ -2,7 +2,7 @@
 
 import itertools
 
-from load import Load
+from external.load_balancer import Load
 
 INTERVAL = 0.2  # seconds between two requests of one client
 FAST_PORT = 7081  # see microvm/guest/identity.c

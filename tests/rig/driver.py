@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from cache import CACHE, tell
-from catalog import kvm_scenarios, on_nixos
+from suite.catalog import kvm_scenarios, on_nixos
 from clients import Clients
-from cloud_image import cloud_image
+from guests.cloud_image import cloud_image
 from host import RUN
 from image import image
 from install import MEASURED, TESTS, claims, downgrade, example, hosts, install, instances, script, upgrade
@@ -23,7 +23,7 @@ from kvm.rig import KvmRig
 from machine import BaseMachine, Failure, Machine
 from network import Network, run
 from observer import Observer
-from postgres_guest import system_disk
+from guests.postgres import system_disk
 from pulses import Pulses
 from report import Report, quantile
 from store import MOBILE, store, within_limit
@@ -45,7 +45,7 @@ def prepare(scenarios: Sequence[str] = ()) -> None:
     scripts += [file for name in scenarios for file in TESTS.glob(f"scenarios/*/{name}/rig.py")]
     if any("cloud_image" in file.read_text() for file in scripts):
         cloud_image()
-    if any("postgres_guest" in file.read_text() for file in scripts):
+    if any("guests.postgres" in file.read_text() for file in scripts):
         system_disk()
     if {OTHER_HOSTS.get(name, name) for name in scenarios} & set(kvm_scenarios()):
         boot_files()

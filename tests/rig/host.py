@@ -10,7 +10,7 @@ import time
 import uuid
 from pathlib import Path
 
-from commands import Shell
+from machines.shells import Shell
 from image import put
 from isolation import UNIFIED, cgroups, delegate, remove_cgroup
 from network import PREFIX, Network, run

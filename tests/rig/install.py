@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 import rendered_files
-from catalog import scenario_directories
+from suite.catalog import scenario_directories
 from image import put
 from machine import BaseMachine, Machine
 

@@ -6,7 +6,8 @@ The hypervisor connects the guest's serial port to a socket of the rig, so no ne
     rig → guest   a batch of (slot, number)
     guest → rig   0 after it has written the batch and flushed both disks, or an errno
 
-All values are 32 bits wide. The guest's side is microvm/guest/records.c, and records.py has the expected contents.
+All values are 32 bits wide.
+The guest's side is microvm/guest/records.c, and guests/ledger_records.py checks the contents.
 """
 
 import os
@@ -19,9 +20,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from guests.ledger_records import DAMAGED, SLOTS, Records, slot_of
 from host import Host
 from observer import now
-from records import DAMAGED, SLOTS, Records, slot_of
 from store import address
 
 # Seconds between batches, which leave CPU time for the hosts. The longer one applies while no scenario waits for writes.

@@ -1,6 +1,6 @@
 """The format of tests/rendered/scenarios/NAME.json, which tests/render writes and the rig reads.
 
-    sha256   the checksum that tests/rig/staleness.py verifies
+    sha256   the checksum that tests/rig/nixos/staleness.py verifies
     common   what is equal on all hosts
     hosts    for each host, what differs
 

@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from external.load_balancer import REQUEST_TIMEOUT
 from host import Host
 from image import put
-from load import REQUEST_TIMEOUT
 
 FLOATING = "192.168.1.80"
 # NixOS does not load br_netfilter by default, and the module enables forwarding.

@@ -2,7 +2,8 @@
 
 import socket
 
-from frames import (
+from namespaces import settle
+from networking.frames import (
     FRAGMENT,
     ICMPV6,
     NEIGHBOUR_ADVERTISEMENT,
@@ -18,7 +19,6 @@ from frames import (
     tagged,
     udp,
 )
-from namespaces import settle
 from traffic import Peer, capture, received
 
 from hosts import ALPHA, BETA, OTHER_MAC, SERVICE, FirewallHost, LanHost, PrivateHost

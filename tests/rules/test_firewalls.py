@@ -3,7 +3,7 @@
 import struct
 from functools import partial
 
-from frames import (
+from networking.frames import (
     FRAGMENT,
     ICMPV6,
     NEIGHBOUR_SOLICITATION,

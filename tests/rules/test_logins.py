@@ -1,6 +1,6 @@
 """Who reaches a login port. `plain` has one on the LAN and `web` on a private network, and `open` has none."""
 
-from frames import TCP, ipv4, ipv6
+from networking.frames import TCP, ipv4, ipv6
 from test_firewalls import ACK, NOBODY, SYN, segment
 from traffic import Outcome, tcp, udp
 

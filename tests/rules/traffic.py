@@ -7,8 +7,8 @@ import itertools
 import socket
 from enum import Enum, auto
 
-from frames import ALL_PROTOCOLS
 from namespaces import Namespace, settle
+from networking.frames import ALL_PROTOCOLS
 
 MARK = b"frame:"
 # A port that is used again could match an earlier flow.

@@ -10,10 +10,10 @@ from pathlib import Path
 import rendered_files
 import services
 import tunnels
-from frames import arp
 from image import put
 from image_vms import edited, image_manifest, write
 from machine import Machine
+from networking.frames import arp
 from stand_ins import StandIn
 
 OUTPUT = Path(os.environ["BLIXARD_FIXTURES"])

@@ -30,7 +30,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("prelude.py", "wait_for, which scenarios wait by"),
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
     ("rig/demo.py", "waits until guests answer, and shows what it waits for"),
-    ("rig/guest_agent.py", "waits until a command has exited"),
+    ("rig/guests/qemu_agent.py", "waits until a command has exited"),
     ("an_appliance_fails_over_with_its_usb_device/scenario.py", "its guest polls, and sends 20 packets a second"),
     ("rig/host.py", "waits until a host has booted or is frozen"),
     ("rig/image_vms.py", "waits until the UEFI shell responds"),
@@ -38,7 +38,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("rig/isolation.py", "waits until a cgroup is empty"),
     ("rig/ledger.py", "limits the rate at which a guest writes"),
     ("rig/power.py", "waits until a loop device is released"),
-    ("rig/qmp.py", "waits until QEMU listens"),
+    ("rig/guests/qmp.py", "waits until QEMU listens"),
     ("a_failed_move_loses_nothing/scenario.py", "its guest writes five times a second, until it has been shut down"),
     ("the_fence_needs_nobody/scenario.py", "what runs there writes down when it does, fifty times a second"),
 ];

@@ -10,13 +10,13 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from commands import GONE
+from guests.qmp import Monitor
 from host import RUN
 from image import put
 from machine import BaseMachine, Failure
+from machines.shells import GONE
 from network import BRIDGE, PREFIX, Network, run
 from observer import now
-from qmp import Monitor
 
 from kvm.disk import BootFiles
 from kvm.emulator import SLOWDOWN, program, qemu

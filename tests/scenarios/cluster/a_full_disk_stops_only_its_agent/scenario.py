@@ -1,6 +1,6 @@
 """A full disk stops the agent whose data is on it, and neither its VM nor the others; it says why, and is back with room."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 AGENT = "blixard.service"
 DATA = "/var/lib/blixard"

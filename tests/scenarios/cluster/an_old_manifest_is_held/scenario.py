@@ -1,6 +1,6 @@
 """A change is taken back by a switch. A host that has missed one, and comes with a manifest from before, changes nothing."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 hosts = [alpha, beta, gamma]
 replace_guests(hosts)

@@ -1,5 +1,5 @@
 """The guests are not the subject, so the rig uses stand-ins."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 replace_guests(machines)

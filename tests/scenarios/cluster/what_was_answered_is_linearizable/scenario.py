@@ -13,7 +13,7 @@ import shutil
 import subprocess
 
 from install import TARGET
-from seeds import rounds_and_seed
+from suite.seeds import rounds_and_seed
 
 AGENT = "blixard.service"
 SOCKET = "run/blixard/api.sock"

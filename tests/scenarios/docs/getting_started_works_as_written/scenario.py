@@ -10,11 +10,10 @@ import shutil
 import subprocess
 import sys
 
-import firewall
-import switching
 import tunnels
 from image import put
 from install import TESTS
+from nixos import firewall, switching
 
 # It runs more than a dozen deployments.
 time_limit(480)

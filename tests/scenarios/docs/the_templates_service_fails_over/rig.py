@@ -1,7 +1,7 @@
 """Gives the rig's hosts and runners what the modules give them on NixOS."""
 
-import firewall
 import tunnels
+from nixos import firewall
 
 tunnels.prepare(machines)
 tunnels.attach_declared(machines, "web")

@@ -5,7 +5,7 @@ BLIXARD_ROUNDS sets the number of random clusters that follow, and BLIXARD_SEED 
 
 import random
 
-from seeds import rounds_and_seed
+from suite.seeds import rounds_and_seed
 
 hosts = [alpha, beta, gamma]
 rounds, seed = rounds_and_seed(rounds=1)

@@ -1,6 +1,6 @@
 """A host that others don't hear, or that doesn't hear them, stops its automatic VMs before they run elsewhere; a manual one goes on."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 hosts = [alpha, beta, gamma]
 replace_guests(hosts)

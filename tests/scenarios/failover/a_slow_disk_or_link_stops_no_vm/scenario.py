@@ -2,8 +2,8 @@
 
 import re
 
+from machines.slowness import long_round_trips, prepare_slow_syncs, slow_syncs, use_cubic
 from power import DATA_DIR, Disk
-from slowness import long_round_trips, prepare_slow_syncs, slow_syncs, use_cubic
 
 servers = [alpha, beta, gamma]
 

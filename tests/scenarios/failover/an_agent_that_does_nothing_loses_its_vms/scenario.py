@@ -1,6 +1,6 @@
 """An agent that dies for a moment leaves its VMs alone; one that is stopped, or can't start any more, loses them in time."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 AGENT = "blixard.service"
 DROP_IN = "/run/systemd/system/blixard.service.d"

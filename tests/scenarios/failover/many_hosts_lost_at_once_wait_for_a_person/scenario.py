@@ -1,7 +1,7 @@
 """More than a third of the hosts vanish at once: nothing is taken over before a person says so, or they are back."""
 
 from manifests import without_vms
-from responders import replace_guests
+from guests.responders import replace_guests
 
 servers = [alpha, beta, gamma]
 lost = [delta, epsilon]

@@ -13,8 +13,8 @@ import random
 import threading
 
 from manifests import without_vms
-from responders import replace_guests
-from seeds import rounds_and_seed
+from guests.responders import replace_guests
+from suite.seeds import rounds_and_seed
 
 POWER = "loses its power"
 AGENT, FENCE = "blixard.service", "blixard-fence.service"

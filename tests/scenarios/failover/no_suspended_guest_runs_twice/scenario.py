@@ -10,7 +10,7 @@ import threading
 
 from ledger import Ledger
 from observer import now
-from seeds import rounds_and_seed
+from suite.seeds import rounds_and_seed
 
 LEDGER = "ledger-0"
 INSTANCES = [LEDGER, "web-0"]

@@ -1,8 +1,8 @@
 """A Debian cloud image under the module's runner: its first boot, a live migration, a failover, and a restore."""
 
 from browser import Browser, open_display
-from cloud_image import cloud_image
-from guest_agent import GuestAgent
+from guests.cloud_image import cloud_image
+from guests.qemu_agent import GuestAgent
 from image_vms import image_manifest
 
 time_limit(3600)

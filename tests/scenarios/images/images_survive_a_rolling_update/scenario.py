@@ -4,9 +4,9 @@ import re
 import socket
 
 import manifests
-from cloud_image import cloud_image
+from guests.cloud_image import cloud_image
+from guests.qmp import Monitor
 from image_vms import OLD_QEMU, edited, image_manifest, qemu_version, uefi_shell
-from qmp import Monitor
 
 SOURCE = "/opt/images/debian.qcow2"
 BOOT_TIMEOUT = 900

@@ -3,9 +3,9 @@
 The guest prints which disk it has booted from. The runner's `xz` does not exit while /srv/tools/hold exists.
 """
 
+from guests.qmp import Monitor
 from image_vms import boot_sector, image_manifest, write
 from power import Power
-from qmp import Monitor
 
 time_limit(600)
 hosts = [alpha, beta, gamma]

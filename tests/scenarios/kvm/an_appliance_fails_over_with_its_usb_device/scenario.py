@@ -1,7 +1,7 @@
 """A Debian guest with a static address and vhost-net reads from a USB device, also after a replug and a failover."""
 
-from cloud_image import cloud_image
-from guest_agent import GuestAgent
+from guests.cloud_image import cloud_image
+from guests.qemu_agent import GuestAgent
 from image_vms import image_manifest
 from kvm.usb import CONTROLLER, SerialAdapter
 

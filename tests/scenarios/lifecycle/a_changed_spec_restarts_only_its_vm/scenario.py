@@ -1,6 +1,6 @@
 """A VM whose runner changed is restarted with the new one; the others, and a manifest that says the same, change nothing."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 hosts = [alpha]
 replace_guests(hosts)

@@ -1,6 +1,6 @@
 """A VM whose hypervisor is killed comes back if its policy says so, and stays down, with a reason, if it says not."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 hosts = [alpha]
 replace_guests(hosts)

@@ -1,6 +1,6 @@
 """What doesn't fit is placed nowhere: a small host stays empty, and `explain` tells why a large VM waits."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 hosts = [alpha, beta, gamma]
 replace_guests(hosts)

@@ -1,6 +1,6 @@
 """A VM that leaves the manifest is stopped, also by a later agent, and leaves nothing behind. Another one isn't touched."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 hosts = [alpha, beta, gamma]
 replace_guests(hosts)

@@ -1,6 +1,6 @@
 """An operator stops, starts and restarts a declared VM. A switch does not start a stopped VM."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 hosts = [alpha]
 replace_guests(hosts)

@@ -1,6 +1,6 @@
 """The rig's client counts a request as lost when both replicas are down, and not when they are only slow."""
 
-from load import Load
+from external.load_balancer import Load
 
 instances = ["web-0", "web-1"]
 STALL_SECONDS = 2.5  # longer than TCP waits before it retransmits a SYN

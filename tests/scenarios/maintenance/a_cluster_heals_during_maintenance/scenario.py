@@ -15,7 +15,7 @@ import services
 import tunnels
 from ledger import NetworkLedger
 from power import Power
-from seeds import rounds_and_seed
+from suite.seeds import rounds_and_seed
 
 COMMANDS = [
     "vm move mail --to {other} --yes", "vm move mail --to {other} --no-live --yes", "vm move mail --cancel",

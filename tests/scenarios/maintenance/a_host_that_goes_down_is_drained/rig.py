@@ -1,7 +1,7 @@
 """The guests are not the subject, so the rig uses stand-ins. As on NixOS, the stop of a unit removes a host's address."""
 
+from guests.responders import replace_guests
 from image import put
-from responders import replace_guests
 
 # From the second boot, its start never ends, like that of a WireGuard peer without DNS. The agent must not wait for it.
 PROVIDER = """[Service]

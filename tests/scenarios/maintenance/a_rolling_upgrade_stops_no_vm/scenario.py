@@ -1,7 +1,7 @@
 """Hosts are upgraded one by one, and can all go back, until something needs the later feature level: no VM notices any of it."""
 
 from manifests import amend
-from responders import replace_guests
+from guests.responders import replace_guests
 
 # The newest one of the agent; blixard-next has one more.
 LEVEL = 12

@@ -3,8 +3,8 @@
 What NixOS's switch-to-configuration does is done here by its rules, to the units as the module writes them.
 """
 
-import switching
-from responders import replace_guests
+from nixos import switching
+from guests.responders import replace_guests
 
 hosts = [alpha, beta, gamma]
 replace_guests(hosts)

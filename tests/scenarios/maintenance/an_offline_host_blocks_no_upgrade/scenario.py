@@ -1,6 +1,6 @@
 """A host that is off keeps the feature level where it is, and nothing else; the level rises once a person says it is dead."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 # The newest one of the agent; blixard-next has one more.
 LEVEL = 12

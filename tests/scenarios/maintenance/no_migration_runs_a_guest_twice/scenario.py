@@ -11,7 +11,7 @@ import threading
 from ledger import NetworkLedger
 from observer import now
 from power import Power
-from seeds import rounds_and_seed
+from suite.seeds import rounds_and_seed
 
 INSTANCE = "mail-0"
 SOURCE, TARGET, LEADER = 0, 1, 2

@@ -2,7 +2,7 @@
 
 import tunnels
 from manifests import without_vms
-from router import OUTSIDE, Router
+from networking.router import OUTSIDE, Router
 
 DATABASE = "orders-0.backend.internal"
 SECRET = "plain-text-of-a-row"

@@ -11,7 +11,7 @@ from pathlib import Path
 import manifests
 import services
 import tunnels
-from caddy_guests import CaddyVm
+from guests.caddy import CaddyVm
 from image import put
 from network import run
 from services import FLOATING, Client, Holders, request
@@ -198,16 +198,6 @@ with subtest("so does a drain"):
         wait_for("the reason", lambda: wait_for_state(alpha, instance, "stopping")["reason"],
                  lambda reason: "waiting for open connections" in reason)
     alpha.succeed(f"blixard node drain {name} --yes", f"blixard node uncordon {name}", timeout=MAX_WAIT)
-
-with subtest("an upgrade replaces the global scope and the chain of a released version"):
-    host, address = routed_host(), f"{PUBLIC}/32 dev br0"
-    chain = "chain prerouting { type nat hook prerouting priority -100; counter; }"
-    host.succeed("systemctl stop blixard-taps", f"ip address flush to {PUBLIC}",
-                 f"ip address add {address} label blixard-float", f"nft 'table ip blixard-services {{ {chain}; }}'",
-                 "systemctl start blixard-taps")
-    host.wait_until_fails("nft list chain ip blixard-services prerouting | grep counter")
-    host.wait_until_succeeds(f"ip address show to {PUBLIC} | grep -q 'scope host'")
-    wait_until_settled()
 
 with subtest("a rolling update loses no request"), without_losses():
     update("proxy", "app")

@@ -7,7 +7,7 @@ import services
 import tunnels
 from image import put
 from network import run
-from router import OUTSIDE, Router
+from networking.router import OUTSIDE, Router
 from services import Holders, request
 from stand_ins import StandIn
 

@@ -10,10 +10,10 @@ from ipaddress import ip_address, ip_network
 import manifests
 import services
 import tunnels
-from frames import UDP, arp, datagram, delivered, ipv4, tagged, udp
-from probes import Probe, mismatches
-from seeds import rounds_and_seed
+from networking.frames import UDP, arp, datagram, delivered, ipv4, tagged, udp
+from networking.probes import Probe, mismatches
 from stand_ins import StandIn
+from suite.seeds import rounds_and_seed
 
 PORTS = (1, 2, 3)
 PUBLISHED = {8001: ("db", 1), 8002: ("nas", 2)}

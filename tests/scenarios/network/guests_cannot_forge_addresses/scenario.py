@@ -2,7 +2,7 @@
 
 import manifests
 import tunnels
-from frames import NEIGHBOUR_ADVERTISEMENT, arp, ndp, passed, udp
+from networking.frames import NEIGHBOUR_ADVERTISEMENT, arp, ndp, passed, udp
 from stand_ins import StandIn
 
 OTHER_MAC = "02:00:00:00:09:09"

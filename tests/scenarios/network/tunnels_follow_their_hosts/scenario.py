@@ -2,7 +2,7 @@
 
 import manifests
 import tunnels
-from router import Router
+from networking.router import Router
 from stand_ins import StandIn
 
 hosts = [alpha, beta, gamma]

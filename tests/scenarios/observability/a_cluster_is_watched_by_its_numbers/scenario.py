@@ -39,7 +39,8 @@ with subtest("Prometheus scrapes each host"):
     subprocess.Popen(["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=series", "--log.level=error"],
                      cwd=scratch, env=TOOLS)
     with (scratch / "spans").open("w") as kept:
-        collector = subprocess.Popen([TARGET / "python/bin/python", TESTS / "rig/collector.py", "4317"], stdout=kept)
+        collector = subprocess.Popen([TARGET / "python/bin/python", TESTS / "rig/external/trace_collector.py", "4317"],
+                                     stdout=kept)
     wait_for_cluster(hosts)
     first = wait_for_vm(hosts, "web-0")
     alpha.wait_until_succeeds("curl --silent --fail http://192.168.1.254:9090/-/ready && nc -z 192.168.1.254 4317")

@@ -1,7 +1,7 @@
 """Normal operations send no notification. A lost host sends one, which outlasts a failing target and a change of leader."""
 
-from receiver import Receiver
-from responders import replace_guests
+from external.notification_receiver import Receiver
+from guests.responders import replace_guests
 
 time_limit(500)
 hosts = [alpha, beta, gamma]

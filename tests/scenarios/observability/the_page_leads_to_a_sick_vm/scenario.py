@@ -4,8 +4,8 @@ import json
 import re
 
 from browser import PHONE, Browser, expect, photograph
+from external.notification_receiver import Receiver
 from manifests import without_vms
-from receiver import Receiver
 
 time_limit(400)
 hosts = [alpha, beta, gamma]

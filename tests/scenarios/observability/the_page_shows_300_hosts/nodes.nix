@@ -1,2 +1,2 @@
-# Its hosts are those of tests/rig/crowd.py; this one stays off.
+# Its hosts are those of tests/rig/machines/large_cluster.py; this one stays off.
 { cluster }: cluster { hosts.alpha = { }; }

@@ -6,7 +6,7 @@ Six hosts are complete agents, and the others are simulated. tests/measure/page.
 import re
 
 from browser import Browser, expect, photograph, weigh
-from crowd import Crowd
+from machines.large_cluster import Crowd
 
 time_limit(400)
 # Opens status streams, as further windows would, until one fails. Returns their number and the error.

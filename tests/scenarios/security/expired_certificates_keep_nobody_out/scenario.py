@@ -1,6 +1,6 @@
 """Agents that were off until all certificates had expired come back by themselves."""
 
-from responders import replace_guests
+from guests.responders import replace_guests
 
 AGENT = "blixard.service"
 DAY = 24 * 3600

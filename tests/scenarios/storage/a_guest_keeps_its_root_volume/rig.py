@@ -1,8 +1,8 @@
 """Replaces the rig's small guest with a Debian that runs systemd, and has the root volume that the module renders."""
 
 import manifests
-import root_guest
-from postgres_guest import add_system
+from guests import root_volume
+from guests.postgres import add_system
 
 time_limit(900)
 
@@ -12,7 +12,7 @@ for host in machines:
 with manifests.without_vms(machines):
     start_all()
     (system,) = {add_system(host) for host in machines}
-    runner = root_guest.add_release(machines, system)
+    runner = root_volume.add_release(machines, system)
 
 manifests.amend(machines, "db", runners=[runner])
 wait_for_cluster(machines)

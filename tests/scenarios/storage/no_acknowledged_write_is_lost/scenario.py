@@ -12,7 +12,7 @@ import threading
 from ledger import Ledger
 from observer import now
 from power import Power
-from seeds import rounds_and_seed
+from suite.seeds import rounds_and_seed
 
 SYNCS_EVERY_WRITE = {"ledger-0": False, "vault-0": True}
 PRIMARY, STANDBY = 0, 1

@@ -5,8 +5,8 @@ import io
 import re
 import unittest
 
-from catalog import SCENARIOS
-from selection import QUICK, QUICK_SCENARIOS, Suite, select
+from suite.catalog import SCENARIOS
+from suite.selection import QUICK, QUICK_SCENARIOS, Suite, select
 
 SUITE = Suite()
 

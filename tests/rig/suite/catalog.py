@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-SCENARIOS = Path(__file__).resolve().parent.parent / "scenarios"
+SCENARIOS = Path(__file__).resolve().parents[2] / "scenarios"
 
 
 def scenario_directories(root: Path = SCENARIOS) -> dict[str, Path]:

@@ -29,7 +29,7 @@ CLEAN_UP = """
     rm -r var/lib/dpkg var/cache/* var/log/*
 """
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 ADDRESS = "192.168.1.230"
 STATE = "/var/lib/postgresql"
 INIT = f"""#!/bin/busybox sh

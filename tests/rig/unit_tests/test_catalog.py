@@ -4,7 +4,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from catalog import SCENARIOS, scenario_directories
+from suite.catalog import SCENARIOS, scenario_directories
 
 
 class Catalog(unittest.TestCase):

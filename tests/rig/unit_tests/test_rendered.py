@@ -5,9 +5,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
+from nixos.staleness import SHARED, changed, nodes_files, scenario_checksum, shared_checksums
 from programs import without_store_paths
 from rendered_files import DIRECTORY, Table, json_text, load, names, pack, unpack
-from staleness import SHARED, changed, nodes_files, scenario_checksum, shared_checksums
 
 
 def host(name: str, manifest: Table | None, **labels: str) -> Table:

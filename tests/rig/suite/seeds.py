@@ -5,7 +5,7 @@ import random
 import subprocess
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def rounds_and_seed(*, rounds: int) -> tuple[int, int]:

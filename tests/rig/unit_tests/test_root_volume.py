@@ -5,7 +5,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from root_guest import preparation
+from guests.root_volume import preparation
 
 # mke2fs writes the superblock last. The image is the last argument.
 INTERRUPTED_MKFS = """#!/bin/sh

@@ -3,7 +3,7 @@
 import unittest
 
 import rendered_files
-from switching import Plan, plan
+from nixos.switching import Plan, plan
 
 UNIT = "vm@a.service"
 TEMPLATE = {"vm@.service": "[Service]\nX-RestartIfChanged=false\n"}

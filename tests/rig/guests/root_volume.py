@@ -1,4 +1,4 @@
-"""The Debian guest of postgres_guest.py without a database, on the root volume that the module renders for a NixOS guest.
+"""The Debian guest of postgres.py without a database, on the root volume that the module renders for a NixOS guest.
 
 The runner has the module's volume list, drive and commands that create the image. As on NixOS, the system is a read-only
 disk, the initrd mounts the empty volume by its label, and the guest generates its host key unless it has one.
@@ -9,9 +9,10 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-import postgres_guest
 from host import Host
-from postgres_guest import ADDRESS, ROOT, SSH_UNIT
+
+from guests import postgres
+from guests.postgres import ADDRESS, ROOT, SSH_UNIT
 
 RENDERED = ROOT / "tests/rendered/root-volume.json"
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
@@ -62,7 +63,7 @@ exec {machine} \\
 
 
 def rendered() -> dict[str, Any]:
-    """Returns the output of ../lib/root-volume.nix."""
+    """Returns the output of tests/lib/root-volume.nix."""
     return dict(json.loads(RENDERED.read_text()))
 
 
@@ -83,12 +84,12 @@ def add_release(hosts: Sequence[Host], system: str) -> str:
     label = file_system["device"].removeprefix("/dev/disk/by-label/")
     initrd = {
         "init": INIT.format(address=ADDRESS, fs_type=file_system["fsType"], label=label, units=" ".join(units)),
-        **postgres_guest.release_files({"sshd": SSH_UNIT, "sshd-keygen": KEY_UNIT}),
+        **postgres.release_files({"sshd": SSH_UNIT, "sshd-keygen": KEY_UNIT}),
     }
     # A container may forbid io_uring.
     drive = volume["drive"].replace(",aio=io_uring", "")
     runner = {
-        "bin/microvm-run": RUN.format(preparation=preparation(), machine=postgres_guest.machine(system), drive=drive),
+        "bin/microvm-run": RUN.format(preparation=preparation(), machine=postgres.machine(system), drive=drive),
         "bin/blixard-volumes": volume["volumeList"],
     }
-    return postgres_guest.add_runner(hosts, initrd, runner)
+    return postgres.add_runner(hosts, initrd, runner)

@@ -4,7 +4,7 @@ import os
 import unittest
 from pathlib import Path
 
-from arguments import hosts_of
+from suite.arguments import hosts_of
 
 SCENARIOS = ["one", "two"]
 SCRIPT = Path(__file__).absolute()

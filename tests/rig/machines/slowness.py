@@ -1,4 +1,4 @@
-"""Slow disks and links. Each condition lasts for a `with` block. `Disk.frozen` in power.py is a disk that hangs."""
+"""Slow disks and links. Each condition lasts for a `with` block. `Disk.frozen` in ../power.py is a disk that hangs."""
 
 import json
 from collections.abc import Iterator, Sequence

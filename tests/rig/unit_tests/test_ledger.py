@@ -1,4 +1,4 @@
-"""Run by tests/all: `python3 -m unittest discover -s tests/rig`. Needs no root."""
+"""Tests that the ledger detects lost and damaged records."""
 
 import errno
 import socket
@@ -9,9 +9,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
+from guests.ledger_records import BATCH, DAMAGED, SLOTS, Records, slot_of
 from host import Host
 from ledger import Ledger
-from records import BATCH, DAMAGED, SLOTS, Records, slot_of
 
 
 def write(records: Records, disk: list[int], batches: int) -> None:

@@ -1,4 +1,4 @@
-"""The contents that a ledger guest's disks must have. See ledger.py.
+"""The contents that a ledger guest's disks must have. See ../ledger.py.
 
 Records are numbered from 1, and no number is used twice. They are written in batches. Invariants:
 

@@ -1,17 +1,12 @@
-"""Selects what a run of tests/all does, and prints it for that script.
-
-The output has one line for each group of checks, one for each thing that the scenarios need, and `scenario NAME [BUILD]`
-for each scenario, in the order in which they start. tests/all describes the arguments.
-"""
+"""Selects what a run of tests/all does. That script describes the arguments."""
 
 import argparse
 import re
-import sys
 from dataclasses import dataclass
 
-from catalog import on_request, scenario_directories
-from jobs import SCENARIO
-from weights import ALONE, weight_of
+from suite.catalog import on_request, scenario_directories
+from suite.jobs import SCENARIO
+from suite.weights import ALONE, weight_of
 
 # The groups of checks that are not scenarios. tests/all has the checks of each.
 QUICK_GROUPS = ["lints", "rust", "rules"]
@@ -101,7 +96,7 @@ class Suite:
         return [name for name in names if name in chosen]
 
     def describe(self, names: list[str]) -> list[str]:
-        """Returns the lines of the output."""
+        """Returns the lines that tests/queue/print_selection.py prints."""
         groups = [name for name in names if name not in self.scripts]
         scenarios = [name for name in names if name in self.scripts]
 
@@ -138,8 +133,3 @@ def select(suite: Suite, arguments: list[str]) -> list[str]:
     if not names:
         parser.error("these arguments select no test")
     return names
-
-
-if __name__ == "__main__":
-    everything = Suite()
-    print(*everything.describe(select(everything, sys.argv[1:])), sep="\n")

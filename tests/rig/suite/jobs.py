@@ -1,22 +1,15 @@
-"""The queue that runs builds, checks, Rust tests and scenarios, as many at once as their weights allow.
-
-    python3 tests/rig/jobs.py LOG_DIRECTORY RESULTS_FILE < JOBS
-
-Each input line is a job: its name, its prerequisite (may be empty) and the words of its command, separated by tabs.
-"""
+"""The queue that runs builds, checks, Rust tests and scenarios, as many at once as their weights allow."""
 
 import os
 import re
 import shlex
-import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from weights import CPUS, is_background, weight_of
+from suite.weights import CPUS, is_background
 
 SCENARIO = "scenario "  # the prefix of a scenario's job name
 # How much of a failed job's output is shown.
@@ -155,21 +148,3 @@ def repeat_commands(name: str, output: str) -> list[str]:
     if failed and name.startswith("Rust tests of "):
         return [f"tests/all --rust {shlex.quote(test)}" for test in failed]
     return [f"tests/all --check {shlex.quote(name)}"]
-
-
-def main(logs: Path, results: Path) -> int:
-    rows = [line.split("\t") for line in sys.stdin.read().splitlines()]
-    jobs = [Job(name, command, weight_of(name), prerequisite) for name, prerequisite, *command in rows]
-    passed = True
-    for result in run_jobs(jobs, logs):
-        text = describe(result)
-        print(text, flush=True)
-        with results.open("a") as file:
-            file.write(f"{text}\n")
-        passed &= result.passed
-    return 0 if passed else 1
-
-
-if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # The terminal interrupts the jobs too.
-    sys.exit(main(Path(sys.argv[1]), Path(sys.argv[2])))

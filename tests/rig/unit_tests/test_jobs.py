@@ -6,9 +6,9 @@ import unittest
 from fnmatch import filter as matching
 from pathlib import Path
 
-from catalog import scenario_directories
-from jobs import SCENARIO, Job, Result, describe, excerpt, next_job, repeat_commands, run_jobs
-from weights import ALONE, WEIGHTS
+from suite.catalog import scenario_directories
+from suite.jobs import SCENARIO, Job, Result, describe, excerpt, next_job, repeat_commands, run_jobs
+from suite.weights import ALONE, WEIGHTS
 
 
 def admitted(*weights: float) -> list[float]:

@@ -6,7 +6,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from seeds import rounds_and_seed, seed_of_source
+from suite.seeds import rounds_and_seed, seed_of_source
 
 DRAWN = 999
 OF_SOURCE = 7
@@ -14,7 +14,7 @@ OF_SOURCE = 7
 
 def chosen(**environment: str) -> tuple[int, int]:
     with (mock.patch.dict("os.environ", environment, clear=True), mock.patch("random.randrange", return_value=DRAWN),
-          mock.patch("seeds.seed_of_source", return_value=OF_SOURCE)):
+          mock.patch("suite.seeds.seed_of_source", return_value=OF_SOURCE)):
         return rounds_and_seed(rounds=2)
 
 

@@ -1,0 +1,1 @@
+"""Finds, selects and schedules the scenarios and the other checks."""

@@ -1,0 +1,1 @@
+"""Tests of the rig's own code. They do not require root."""
