@@ -1,8 +1,9 @@
 """Replaces the entries of some VMs in a manifest, unless hosts or other VMs depend on the change."""
 
 from collections import Counter
+from collections.abc import Mapping
 
-from facts import Table
+from manifest_json import DeployedSummaries, EvaluatedVms, Manifest, Part, Summary, Vms
 from remote import Failure
 
 FULL_DEPLOYMENT = "deploy without --vm"
@@ -40,11 +41,8 @@ class NeedsFullDeployment(Failure):
         super().__init__(message, hint)
 
 
-def amend(manifest: Table, deployed: Table, source: Table, names: list[str]) -> Table:
-    """Returns the manifest with the entries that these VMs have in the source.
-
-    `deployed` is a host's summaries.json, and `source` the result of `parts` in evaluation.nix.
-    """
+def amend(manifest: Manifest, deployed: DeployedSummaries, source: EvaluatedVms[Part], names: list[str]) -> Manifest:
+    """Returns the manifest with the entries that these VMs have in the source."""
     for name in names:
         require_declared(name, deployed, source)
     if source["modulesHash"] != deployed["modulesHash"]:
@@ -52,7 +50,7 @@ def amend(manifest: Table, deployed: Table, source: Table, names: list[str]) -> 
     settings = {key: value for key, value in manifest.items() if key not in OF_VMS}
     if keys := differing_keys(settings, source["clusterSettings"]):
         if keys == ["cluster"]:
-            keys = [f"cluster.{key}" for key in differing_keys(settings["cluster"], source["clusterSettings"]["cluster"])]
+            keys = [f"cluster.{key}" for key in differing_keys(manifest["cluster"], source["clusterSettings"]["cluster"])]
         raise NeedsFullDeployment(f"settings of the whole cluster have changed: {', '.join(keys)}")
 
     for name in names:
@@ -66,7 +64,7 @@ def amend(manifest: Table, deployed: Table, source: Table, names: list[str]) -> 
     return manifest | {"vms": vms}
 
 
-def require_declared(name: str, deployed: Table, source: Table) -> None:
+def require_declared(name: str, deployed: DeployedSummaries, source: EvaluatedVms[Part]) -> None:
     is_deployed = name in deployed["summaries"]
     if name in source["names"]:
         if not is_deployed:
@@ -78,11 +76,11 @@ def require_declared(name: str, deployed: Table, source: Table) -> None:
         raise Failure(f"the flake declares no VM named {name!r}", f"use one of: {', '.join(source['names'])}")
 
 
-def differing_keys(old: Table, new: Table) -> list[str]:
-    return [key for key in sorted(old | new) if old.get(key) != new.get(key)]
+def differing_keys(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:
+    return [key for key in sorted({*old, *new}) if old.get(key) != new.get(key)]
 
 
-def changed_topics(old: Table, new: Table) -> list[str]:
+def changed_topics(old: Summary, new: Summary) -> list[str]:
     """Names the differences between two summaries of a VM."""
     keys = differing_keys(old, new)
     topics = [topic for key, topic in TOPICS.items() if key in keys]
@@ -93,5 +91,5 @@ def changed_topics(old: Table, new: Table) -> list[str]:
     return list(dict.fromkeys(topics)) or keys
 
 
-def runners_of(vms: Table) -> list[str]:
+def runners_of(vms: Vms) -> list[str]:
     return [runner for vm in vms.values() for runner in vm["runners"]]

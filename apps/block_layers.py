@@ -3,19 +3,36 @@
 import json
 import re
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from findings import Findings
 from mounts import Mount, unescape
 from nix_syntax import Default, Settings, to_nix
 
-# A row of lsblk. A device has one for each of its parents.
-Device = dict[str, Any]
 LOCAL_DISK = re.compile(r"/dev/(sd|hd|vd|xvd|nvme|mmcblk|pmem|sr|cciss)")
 RAID_LEVEL = re.compile(r"raid(0|1|4|5|6|10)")
 # The device-mapper targets that NixOS's initrd has with the output of nixos-generate-config.
 PLAIN_TARGETS = {"linear", "striped", "snapshot", "snapshot-origin"}
 DEVICE_TIMEOUT = "x-systemd.device-timeout="
+
+
+class LsblkNode(TypedDict):
+    """A node in the trees that `lsblk --json` prints. A device has one under each of its parents."""
+
+    name: str
+    kname: str
+    type: str
+    tran: str | None
+    fstype: str | None
+    uuid: str | None
+    label: str | None
+    mountpoints: list[str | None]
+    children: NotRequired[list["LsblkNode"]]
+
+
+class Device(LsblkNode):
+    # The `kname` of the node above.
+    parent: str | None
 
 
 @dataclass
@@ -143,6 +160,9 @@ class BlockLayers:
         return next((parent["uuid"] for parent in parents if parent["fstype"] == "crypto_LUKS"), None)
 
 
-def _flatten(trees: list[Device], parent: str | None = None) -> list[Device]:
-    return [device for tree in trees
-            for device in [tree | {"parent": parent}, *_flatten(tree.get("children", []), tree["kname"])]]
+def _flatten(trees: list[LsblkNode], parent: str | None = None) -> list[Device]:
+    devices: list[Device] = []
+    for tree in trees:
+        devices.append({**tree, "parent": parent})
+        devices += _flatten(tree.get("children", []), tree["kname"])
+    return devices

@@ -1,12 +1,11 @@
 """Reads the value of boot.loader from the installer of a host's running system."""
 
 import re
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 from xml.etree import ElementTree
 
 from findings import Findings
 
-Table = dict[str, Any]
 # The settings that are kept if they differ from these defaults.
 GRUB_DEFAULTS = {"copyKernels": False, "extraConfig": "", "extraEntries": "", "extraGrubInstallArgs": [],
                  "extraPerEntryConfig": "", "forceInstall": False, "fsIdentifier": "uuid", "storePath": "/nix/store",
@@ -16,7 +15,36 @@ STANDARD_LINE = re.compile(r'|#.*|set -.*|export (GRUB_ENABLE_CRYPTODISK|PERL5LI
                            r'|.*-grub-config\.xml \$@|\S*systemd-boot\S* "\$@"')
 
 
-def read_boot_loader(sections: dict[str, str], findings: Findings) -> Table | None:
+class GrubConfig(TypedDict):
+    """A grub-config.xml, which also has the settings in GRUB_DEFAULTS."""
+
+    bootPath: str
+    bootloaderId: str
+    devices: list[str]
+    efiSupport: bool
+    efiInstallAsRemovable: bool
+    efiSysMountPoint: str
+    canTouchEfiVariables: bool
+    users: NotRequired[dict[str, object]]
+    extraPrepareConfig: NotRequired[str]
+
+
+class EfiOptions(TypedDict):
+    efiSysMountPoint: str
+    canTouchEfiVariables: NotRequired[bool]
+
+
+class SystemdBootOptions(TypedDict):
+    enable: bool
+    xbootldrMountPoint: NotRequired[str]
+
+
+# The value of boot.loader. `grub` can have any option of NixOS.
+BootLoader = TypedDict(
+    "BootLoader", {"systemd-boot": SystemdBootOptions, "grub": dict[str, object], "efi": EfiOptions}, total=False)
+
+
+def read_boot_loader(sections: dict[str, str], findings: Findings) -> BootLoader | None:
     """Returns None for an unknown boot loader. NixOS then builds no system until a module configures one."""
     if not all(STANDARD_LINE.fullmatch(line.strip()) for line in sections["boot-script"].splitlines()):
         findings.stop("the installer of its boot loader runs further commands", "the loader's extraInstallCommands")
@@ -34,20 +62,23 @@ def read_boot_loader(sections: dict[str, str], findings: Findings) -> Table | No
     return loader
 
 
-def _systemd_boot(sections: dict[str, str]) -> Table | None:
+def _systemd_boot(sections: dict[str, str]) -> BootLoader | None:
     esp = sections["esp"]
-    separate = {} if sections["xbootldr"] in ("", esp) else {"xbootldrMountPoint": sections["xbootldr"]}
-    return {"systemd-boot": {"enable": True} | separate, "efi": {"efiSysMountPoint": esp}} if esp else None
+    options: SystemdBootOptions = {"enable": True}
+    if sections["xbootldr"] not in ("", esp):
+        options["xbootldrMountPoint"] = sections["xbootldr"]
+    return {"systemd-boot": options, "efi": {"efiSysMountPoint": esp}} if esp else None
 
 
-def _configured_grub(sections: dict[str, str], findings: Findings) -> Table | None:
+def _configured_grub(sections: dict[str, str], findings: Findings) -> BootLoader | None:
     """Reads the installer's input, which is one XML document for each boot directory."""
     documents = re.findall(r"<expr>.*?</expr>", sections["grub-configs"], re.DOTALL)
-    boots = [_from_xml(ElementTree.fromstring(document)[0]) for document in documents]
+    boots: list[GrubConfig] = [_from_xml(ElementTree.fromstring(document)[0]) for document in documents]
     if not boots:
         return None
     first = boots[0]
-    grub = {"enable": True, "efiSupport": first["efiSupport"], "efiInstallAsRemovable": first["efiInstallAsRemovable"]}
+    grub: dict[str, object] = {"enable": True, "efiSupport": first["efiSupport"],
+                               "efiInstallAsRemovable": first["efiInstallAsRemovable"]}
     if [boot["bootPath"] for boot in boots] == ["/boot"]:
         grub["devices"] = first["devices"]
     else:
@@ -57,18 +88,20 @@ def _configured_grub(sections: dict[str, str], findings: Findings) -> Table | No
     if "GRUB_ENABLE_CRYPTODISK=y" in sections["boot-script"]:
         grub["enableCryptodisk"] = True
     for name, default in GRUB_DEFAULTS.items():
-        if "/nix/store/" in str(first.get(name)):
+        value = first.get(name, default)
+        if "/nix/store/" in str(value):
             findings.stop(f"GRUB's {name} refers to the Nix store", f"boot.loader.grub.{name}")
-        elif first.get(name, default) != default:
-            grub[name] = first[name]
+        elif value != default:
+            grub[name] = value
     if first.get("users"):
         findings.stop("GRUB has passwords", "boot.loader.grub.users")
     if first.get("extraPrepareConfig", "").strip():
         findings.stop("GRUB installs further files", "boot.loader.grub.extraFiles or extraPrepareConfig")
-    return {"grub": grub, "efi": {name: first[name] for name in ("efiSysMountPoint", "canTouchEfiVariables")}}
+    efi: EfiOptions = {"efiSysMountPoint": first["efiSysMountPoint"], "canTouchEfiVariables": first["canTouchEfiVariables"]}
+    return {"grub": grub, "efi": efi}
 
 
-def _installed_grub(sections: dict[str, str]) -> Table | None:
+def _installed_grub(sections: dict[str, str]) -> BootLoader | None:
     """Reads the record of the last installation in /boot, which has only the devices."""
     state = sections["grub-state"].splitlines()
     if len(state) < 5:

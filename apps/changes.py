@@ -5,10 +5,11 @@ import re
 from collections import defaultdict
 from pathlib import PurePosixPath
 
+from agent_json import Instance, Plan, Status
 from checkout import Checkout
 from declared import plan_command
-from facts import Table
 from history import History, Release
+from manifest_json import Manifest, Vms
 from remote import Host, printable, script_file
 from systems import Texts, parse_subjects
 
@@ -18,24 +19,25 @@ MAX_LISTED = 12
 VERSIONED_PATH = re.compile(r"[^-]+-(?P<package>.+?)-(?P<version>[^A-Za-z].*?)(-([a-z]+|lib32|lib64))?")
 
 
-def planned_instances(host: Host, manifest: str, status: Table) -> list[Table]:
+def planned_instances(host: Host, manifest: str, status: Status) -> list[Instance]:
     """Returns the instances that a manifest changes. Others may keep running from an older runner that is equivalent."""
-    plan = json.loads(host.read("read the plan", f"{plan_command(manifest)} --json || true") or "{}")
+    plan: Plan = json.loads(host.read("read the plan", f"{plan_command(manifest)} --json || true") or "{}")
     planned = {change["instance"] for change in plan.get("changes", [])}
     return [instance for instance in status.get("vms", []) if instance["instance"] in planned]
 
 
-def changed_entries(current: Table | None, new: Table) -> Table:
+def changed_entries(current: Manifest | None, new: Manifest) -> Vms:
     """Returns the VMs that get another entry. The plan also lists those that stay rolled back, or keep waiting."""
     before = current["vms"] if current else {}
     return {name: entry for name, entry in new.get("vms", {}).items() if entry != before.get(name)}
 
 
-def show_changes(hosts: list[Host], instances: list[Table], vms: Table, history: History, checkout: Checkout) -> None:
+def show_changes(hosts: list[Host], instances: list[Instance], vms: Vms, history: History, checkout: Checkout) -> None:
     """Prints the changes of each of these VMs, from the runner that an instance has now to its declared one."""
     updates = {}
     for instance in instances:
-        declared = vms.get(instance["name"], {}).get("runners", [])[instance["replica"]:]
+        entry = vms.get(instance["name"])
+        declared = entry["runners"][instance["replica"]:] if entry else []
         if declared and instance["runner"] not in ("", declared[0]):
             updates[instance["name"]] = (instance, declared[0])
 

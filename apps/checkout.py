@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 
-from facts import Table
+from nix_json import FlakeMetadata
 from remote import Failure
 
 # `system.configurationRevision` may be an abbreviated id, or any other text.
@@ -19,9 +19,9 @@ MAX_PERSON_CHARS = 64
 class Checkout:
     """The checkout of the current directory, with the revision in the output of `nix flake metadata`."""
 
-    def __init__(self, metadata: Table) -> None:
+    def __init__(self, metadata: FlakeMetadata) -> None:
         self.is_in_git = metadata.get("locked", {}).get("type") == "git"
-        self.commit: str | None = metadata.get("revision")
+        self.commit = metadata.get("revision")
         self.is_dirty = self.is_in_git and self.commit is None
         if self.is_dirty:
             # Not every Nix names the commit of a dirty tree.

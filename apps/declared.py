@@ -2,8 +2,9 @@
 
 import json
 import shlex
+from typing import Any
 
-from facts import Table
+from manifest_json import Manifest
 from remote import Failure, Host, script_file
 
 MANIFEST = "/etc/blixard/manifest.json"
@@ -21,8 +22,8 @@ def plan_command(manifest: str) -> str:
     return f"{path}blixard plan {shlex.quote(manifest)}"
 
 
-def read_json(host: Host, path: str) -> Table | None:
-    """Returns None if there is no such file."""
+def read_json(host: Host, path: str) -> Any:  # noqa: ANN401 (any JSON)
+    """Returns the object in a file, or None if there is no such file."""
     text = host.read(f"read {path}", f"[ ! -e {shlex.quote(path)} ] || cat {shlex.quote(path)}")
     try:
         return dict(json.loads(text)) if text else None
@@ -31,7 +32,13 @@ def read_json(host: Host, path: str) -> Table | None:
                       "check services.blixard.manifestFile") from None
 
 
-def store_manifest(host: Host, manifest: Table) -> str:
+def read_manifest(host: Host, path: str) -> Manifest | None:
+    """Returns None if there is no such file."""
+    manifest: Manifest | None = read_json(host, path)
+    return manifest
+
+
+def store_manifest(host: Host, manifest: Manifest) -> str:
     """Adds a manifest to the host's store, and returns its path."""
     return host.read("store the manifest", script_file("declared.sh", "store", json.dumps(manifest, sort_keys=True))).strip()
 

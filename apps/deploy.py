@@ -16,10 +16,11 @@ import shlex
 from pathlib import Path
 
 import declared
+from agent_json import Status
 from changes import changed_entries, planned_instances, show_changes
 from checkout import COMMIT_ID
 from evaluation import Flake, build_systems
-from facts import Table, is_of_another_machine
+from facts import is_of_another_machine
 from history import read_current, read_history, record_author
 from lock import Locks
 from noted_releases import note_releases, recall_releases
@@ -118,7 +119,7 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
     member, status = find_member(hosts)
     warn_of_unlisted(status, {host.name for host in hosts} | set(arguments.skip))
     manifests = {host: system + declared.MANIFEST for host, system in systems.items()}
-    new = declared.read_json(member, manifests[member]) or {}
+    new = declared.read_manifest(member, manifests[member]) or {}
     history = read_history(member, status)
     current = read_current(hosts, history)
     recall_releases(hosts, history, current)
@@ -175,7 +176,7 @@ def copy_systems(systems: dict[Host, str], *, is_dry_run: bool) -> None:
         host.receive([system], uncopied)
 
 
-def members_first(systems: dict[Host, str], status: Table) -> dict[Host, str]:
+def members_first(systems: dict[Host, str], status: Status) -> dict[Host, str]:
     """New hosts that are a majority would bootstrap a second cluster while no member has its port open."""
     members = {node["name"] for node in status.get("nodes", [])}
     return {host: systems[host] for host in sorted(systems, key=lambda host: host.name not in members)}

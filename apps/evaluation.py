@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from checkout import Checkout
-from facts import Table
 from gc_roots import GcRoots
+from manifest_json import EncodedPart, EvaluatedVms
+from nix_json import FlakeMetadata
 from remote import SOURCES, Failure, Host, try_nix
 
 # With ordinary guests and hosts, these keep all processes together below 3 GB.
@@ -34,7 +35,7 @@ class Flake:
         # Outside Git, any file is part of the flake, even a log of this command. In Git, a copy would lack the revision.
         self._reference = self._copy_to_store(metadata) if metadata.get("locked", {}).get("type") == "path" else "."
 
-    def evaluate_vms(self, names: list[str]) -> Table | None:
+    def evaluate_vms(self, names: list[str]) -> EvaluatedVms[EncodedPart] | None:
         """Returns the result of `parts` in evaluation.nix, which is None for a flake without lib.mkManifest."""
         evaluated = self._evaluate_each(names)
         self._require_unchanged()
@@ -49,7 +50,8 @@ class Flake:
         if vm_names is None:
             return None
 
-        parts = (self._evaluate_each(vm_names) or {}).get("parts", {})
+        evaluated = self._evaluate_each(vm_names)
+        parts = evaluated["parts"] if evaluated else {}
         derivations: dict[str, str] = {}
         with tempfile.TemporaryDirectory(prefix="blixard-", dir="/tmp") as directory:
             # The parts can exceed the limit of an argument, and a pure evaluation reads a file only by its hash.
@@ -63,23 +65,27 @@ class Flake:
         self._require_unchanged()
         return derivations
 
-    def _copy_to_store(self, metadata: Table) -> str:
+    def _copy_to_store(self, metadata: FlakeMetadata) -> str:
         """Returns the reference of a copy. The `path` in the metadata is optional, and need not be in the store."""
         function = 'directory: builtins.path { path = /. + directory; name = "source"; }'
         path = self.roots.evaluate(function, "--impure", "--expr", to_nix(metadata["locked"]["path"]))
         return f"path:{path}?lastModified={metadata['lastModified']}" if "lastModified" in metadata else f"path:{path}"
 
-    def _evaluate_each(self, names: list[str]) -> Table | None:
+    def _evaluate_each(self, names: list[str]) -> EvaluatedVms[EncodedPart] | None:
         pool = ThreadPoolExecutor(min(MAX_PROCESSES, os.cpu_count() or 1))
         try:
-            results = list(pool.map(lambda name: self._evaluate("parts", name=name), names))
+            results = list(pool.map(self._evaluate_part, names))
         finally:
             pool.shutdown(cancel_futures=True)
 
-        if not results or None in results:
+        evaluated = [result for result in results if result is not None]
+        if not evaluated or len(evaluated) < len(results):
             return None
-        merged: Table = results[0] | {"parts": {name: part for each in results for name, part in each["parts"].items()}}
-        return merged
+        return evaluated[0] | {"parts": {name: part for each in evaluated for name, part in each["parts"].items()}}
+
+    def _evaluate_part(self, name: str) -> EvaluatedVms[EncodedPart] | None:
+        evaluated: EvaluatedVms[EncodedPart] | None = self._evaluate("parts", name=name)
+        return evaluated
 
     def _evaluate(self, step: str, **arguments: object) -> Any:  # noqa: ANN401 (any JSON)
         return self.roots.evaluate(self._function(step, **arguments), *self._hosts_arguments())
@@ -97,15 +103,15 @@ class Flake:
             raise Failure("the flake has changed during its evaluation; no host was changed", "deploy again")
 
 
-def read_metadata() -> Table:
+def read_metadata() -> FlakeMetadata:
     """Returns nothing for a faulty flake, whose evaluation then reports the fault."""
-    metadata: Table = json.loads(try_nix("flake", "metadata", "--json") or "{}")
+    metadata: FlakeMetadata = json.loads(try_nix("flake", "metadata", "--json") or "{}")
     return metadata
 
 
-def version_of(metadata: Table) -> Table:
+def version_of(metadata: FlakeMetadata) -> tuple[object, object]:
     """Returns the fields that change with the flake's files. With lazy trees, `locked` ignores uncommitted edits."""
-    return {field: metadata.get(field) for field in ("locked", "fingerprint")}
+    return metadata.get("locked"), metadata.get("fingerprint")
 
 
 def to_nix(value: object) -> str:
@@ -125,7 +131,7 @@ def build_systems(flake: Flake, hosts: list[Host]) -> dict[Host, str]:
     return {host: outputs[derivations[host.name]] for host in hosts}
 
 
-def build_parts(flake: Flake, parts: Table) -> list[str]:
+def build_parts(flake: Flake, parts: dict[str, EncodedPart]) -> list[str]:
     """Builds the runners of these parts, and checks their images. Returns the runners that are now in the store."""
     needed = [[part["entry"], part["imageChecks"]] for part in parts.values()]
     if outputs := sorted(set(outputs_in(needed))):

@@ -4,13 +4,13 @@ import json
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import NotRequired, Required, TypedDict
 
-from boot_loader import read_boot_loader
+from boot_loader import BootLoader, read_boot_loader
 from findings import Findings
+from ip_json import IpAddress, IpLink, IpRoute, RouteMetrics
 from resolvers import nameservers
 
-Table = dict[str, Any]
 # The uids of NixOS's normal users.
 NORMAL_UIDS = range(1000, 30000)
 BLIXARD_INTERFACES = ("blixard", "bx-")
@@ -18,6 +18,49 @@ FLOATING_LABEL = "blixard-float"
 # The interfaces that reach a physical network through another one.
 STACKED_KINDS = ("bond", "team", "vlan")
 WHOLE_NETWORK = "all its network settings"
+
+
+class NetworkdAddress(TypedDict):
+    Address: str
+    Peer: NotRequired[str]
+
+
+class NetworkdRoute(TypedDict, total=False):
+    Destination: Required[str]
+    Gateway: str
+    GatewayOnLink: bool
+    Metric: int
+    PreferredSource: str
+    MTUBytes: str
+
+
+class LinkFacts(TypedDict):
+    interface: str
+    permanentMac: str
+    bridge: str | None
+    isMain: bool
+    mac: str
+    mtu: int
+    addresses: list[NetworkdAddress]
+    routes: list[NetworkdRoute]
+
+
+class Capacity(TypedDict):
+    cpus: int
+    diskMiB: int
+    memoryMiB: int
+
+
+class Facts(TypedDict):
+    """The content of facts-NAME.json. `links` and `bootLoader` are null if the host needs a module of its own for them."""
+
+    bootLoader: BootLoader | None
+    capacity: Capacity
+    hostId: str | None
+    links: list[LinkFacts] | None
+    nameservers: list[str]
+    sshPort: int
+    stateVersion: str
 
 
 def parse_sections(output: str) -> dict[str, str]:
@@ -28,10 +71,11 @@ def parse_sections(output: str) -> dict[str, str]:
 def is_of_another_machine(path: Path, address: str, interfaces: str) -> bool:
     """Compares the main link in a file of facts with a host's address, and with any listing of its interfaces."""
     try:
+        facts: Facts = json.loads(path.read_text())
         return any(
             link["permanentMac"].lower() not in interfaces
             or address not in [one["Address"].partition("/")[0] for one in link["addresses"]]
-            for link in json.loads(path.read_text())["links"] or [] if link["isMain"])
+            for link in facts["links"] or [] if link["isMain"])
     except (OSError, ValueError, KeyError, TypeError):
         # The build names what is wrong with the file.
         return False
@@ -44,8 +88,7 @@ class Survey:
     findings: Findings = field(default_factory=Findings)
     removed_interfaces: set[str] = field(default_factory=set)
 
-    def facts(self) -> Table:
-        """`links` and `bootLoader` are null if the host needs a module of its own for them."""
+    def facts(self) -> Facts:
         self._note_users()
         links = self._links()
         return {
@@ -75,10 +118,10 @@ class Survey:
         self.findings.warn(f"/etc/nixos does not show its stateVersion; correct {release} if it was installed earlier")
         return release
 
-    def _links(self) -> list[Table] | None:
+    def _links(self) -> list[LinkFacts] | None:
         is_reproducible = self._has_plain_routing()
-        links: list[Table] = json.loads(self.sections["links"])
-        kept = []
+        links: list[IpLink] = json.loads(self.sections["links"])
+        kept: list[LinkFacts] = []
         for link in links:
             addresses = [one for one in link["addr_info"] if self._is_kept(one)]
             name = link["ifname"]
@@ -129,8 +172,7 @@ class Survey:
         return kept
 
     def _has_plain_routing(self) -> bool:
-        routes = [route for section in ("routes4", "routes6") for route in json.loads(self.sections[section] or "[]")]
-        for route in routes:
+        for route in self._read_routes("routes4") + self._read_routes("routes6"):
             if "nexthops" in route and route.get("protocol") != "ra":
                 self.findings.stop(f"its route to {route['dst']} has several paths", WHOLE_NETWORK)
                 return False
@@ -144,47 +186,52 @@ class Survey:
             self.findings.warn(f"the deployment does not keep the routing rule {rule}")
         return True
 
-    def _is_kept(self, address: Table) -> bool:
+    def _read_routes(self, section: str) -> list[IpRoute]:
+        routes: list[IpRoute] = json.loads(self.sections[section] or "[]")
+        return routes
+
+    def _is_kept(self, address: IpAddress) -> bool:
         if address.get("label") == FLOATING_LABEL:
             return False
         # Router advertisements provide the dynamic IPv6 addresses again.
         is_advertised = address["family"] == "inet6" and address.get("dynamic", False)
-        return bool(address["local"] == self.address or (address["scope"] == "global" and not is_advertised))
+        return address["local"] == self.address or (address["scope"] == "global" and not is_advertised)
 
-    def _is_wired(self, link: Table, is_main: bool) -> bool:
+    def _is_wired(self, link: IpLink, is_main: bool) -> bool:
         # A host in a container has a veth. Any other veth belongs to a container on the host.
         is_card = _kind(link) is None or (_kind(link) == "veth" and is_main)
         return is_card and link["link_type"] == "ether" and link["ifname"] not in self.sections["wireless"].split()
 
-    def _routes(self, interface: str) -> list[Table]:
+    def _routes(self, interface: str) -> list[NetworkdRoute]:
         """Returns the routes that neither an address nor a router advertisement brings back, in networkd's terms."""
         routes = []
         for section, everywhere in (("routes4", "0.0.0.0/0"), ("routes6", "::/0")):
-            for found in json.loads(self.sections[section] or "[]"):
+            for found in self._read_routes(section):
                 if found.get("dev") != interface or found.get("protocol") in ("kernel", "ra"):
                     continue
-                route: Table = {"Destination": everywhere if found["dst"] == "default" else found["dst"]}
+                route: NetworkdRoute = {"Destination": everywhere if found["dst"] == "default" else found["dst"]}
                 if gateway := found.get("gateway") or found.get("via", {}).get("host"):
                     route |= {"Gateway": gateway, "GatewayOnLink": True}
                 if "metric" in found:
                     route["Metric"] = found["metric"]
                 if "prefsrc" in found:
                     route["PreferredSource"] = found["prefsrc"]
-                if mtu := found.get("metrics", [{}])[0].get("mtu"):
+                if mtu := found.get("metrics", [RouteMetrics()])[0].get("mtu"):
                     route["MTUBytes"] = str(mtu)
                 routes.append(route)
         return routes
 
 
-def _kind(link: Table) -> str | None:
-    kind: str | None = link.get("linkinfo", {}).get("info_kind")
-    return kind
+def _kind(link: IpLink) -> str | None:
+    return link.get("linkinfo", {}).get("info_kind")
 
 
-def _filters_vlans(bridge: Table) -> bool:
+def _filters_vlans(bridge: IpLink) -> bool:
     return bool(bridge["linkinfo"].get("info_data", {}).get("vlan_filtering"))
 
 
-def _address(found: Table) -> Table:
-    peer = {"Peer": f"{found['address']}/{found['prefixlen']}"} if "address" in found else {}
-    return {"Address": f"{found['local']}/{found['prefixlen']}"} | peer
+def _address(found: IpAddress) -> NetworkdAddress:
+    address: NetworkdAddress = {"Address": f"{found['local']}/{found['prefixlen']}"}
+    if "address" in found:
+        address["Peer"] = f"{found['address']}/{found['prefixlen']}"
+    return address

@@ -8,7 +8,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
-from facts import Table
+from nix_json import BuildResult
 from remote import NIX_FEATURES, SOURCES, Failure, nix
 
 UNBUILT = Failure("cannot build the flake; no host was changed", "fix the error above")
@@ -36,7 +36,7 @@ class GcRoots:
             raise UNBUILT
         return json.loads(output)
 
-    def build(self, *installables: str) -> list[Table]:
+    def build(self, *installables: str) -> list[BuildResult]:
         """Returns the output of `nix build --json`."""
         return list(json.loads(nix(UNBUILT, "build", *installables, "--json", "--out-link", self._new_link())))
 

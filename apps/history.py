@@ -3,17 +3,31 @@
 import json
 import re
 import shlex
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import PurePosixPath
+from typing import TypedDict
 
+from agent_json import AppliedManifest, Instance, ManifestListing, ReleaseRecord, Status
 from checkout import Checkout, person
-from declared import MANIFEST, declared_path, read_json
-from facts import Table
-from outcome import has_quorum, manifest_hash, query
+from declared import MANIFEST, declared_path, read_manifest
+from manifest_json import Manifest
+from outcome import has_quorum, list_manifests, manifest_hash
 from remote import Failure, Host
 
 AUTHOR_NOTE = "/var/lib/blixard-deploy/author.json"
 SHORT_COMMIT = 10
+
+
+class AuthorNote(TypedDict):
+    """The content of AUTHOR_NOTE, which agent/daemon/src/author_note.rs reads."""
+
+    # The SHA-256 of the manifest's file.
+    manifest: str
+    person: str
+    revision: str | None
+    dirty: bool
+    vms: list[str]
 
 
 @dataclass(frozen=True)
@@ -25,7 +39,7 @@ class Release:
     person: str | None = None
 
     @classmethod
-    def parse(cls, record: Table | None) -> "Release":
+    def parse(cls, record: ReleaseRecord | None) -> "Release":
         record = record or {}
         return cls(record.get("revision"), bool(record.get("dirty")), record.get("person"))
 
@@ -41,15 +55,15 @@ class Release:
 class History:
     """The output of `blixard manifest ls --json`."""
 
-    def __init__(self, listing: Table) -> None:
+    def __init__(self, listing: ManifestListing) -> None:
         # Oldest first. The last is the current manifest.
-        self.heads: list[Table] = listing.get("heads", [])
+        self.heads = listing.get("heads", [])
         records = listing.get("releases", [])
         self.declared = {record["vm"]: Release.parse(record["declared"]) for record in records}
         self._running = {each["instance"]: Release.parse(each["release"])
                          for record in records for each in record["running"]}
 
-    def running(self, instance: Table) -> Release:
+    def running(self, instance: Instance) -> Release:
         """Returns the release of an instance in the status, which differs from the declared one until its update."""
         return self._running.get(instance["instance"]) or self.declared.get(instance["name"], Release())
 
@@ -61,17 +75,17 @@ class History:
                     return line, Release.parse(head.get("release"))
         return "", Release()
 
-    def rolled_back_manifest(self) -> Table | None:
+    def rolled_back_manifest(self) -> AppliedManifest | None:
         """Returns the record of the previous manifest, if the cluster has returned from it to an earlier one."""
         hashes = [head["hash"] for head in self.heads]
         return self.heads[-2] if hashes and hashes[-1] in hashes[:-2] else None
 
 
-def read_history(member: Host, status: Table) -> History:
+def read_history(member: Host, status: Status) -> History:
     """Without a quorum, it may be outdated or empty, because the deployment may be what restores the quorum."""
     if not status.get("nodes"):
         return History({})
-    listing = query(member, "manifest ls" if has_quorum(status) else "manifest ls --stale")
+    listing = list_manifests(member, may_be_stale=not has_quorum(status))
     if "heads" not in listing:
         cause = f"cannot read who has deployed the VMs: {listing.get('message', 'its agent does not respond')}"
         if has_quorum(status):
@@ -80,14 +94,14 @@ def read_history(member: Host, status: Table) -> History:
     return History(listing)
 
 
-def read_current(hosts: list[Host], history: History) -> Table | None:
+def read_current(hosts: list[Host], history: History) -> Manifest | None:
     """Returns the cluster's current manifest if a host has it. After an interrupted deployment, only some do."""
     if not history.heads:
         return None
     for host in hosts:
         for path in dict.fromkeys([declared_path(host), MANIFEST]):
             if manifest_hash(host, path) == history.heads[-1]["hash"]:
-                return read_json(host, path)
+                return read_manifest(host, path)
     return None
 
 
@@ -95,12 +109,12 @@ def record_author(manifests: dict[Host, str], checkout: Checkout, vms: list[str]
     """Tells each agent where the manifest comes from that its host is about to declare. No `vms` means all."""
     for host, manifest in manifests.items():
         digest = host.read("hash the manifest", f"sha256sum {shlex.quote(manifest)} || true").partition(" ")[0]
-        note = {"manifest": digest, "person": person(host.user), "revision": checkout.commit, "dirty": checkout.is_dirty,
-                "vms": vms}
+        note: AuthorNote = {"manifest": digest, "person": person(host.user), "revision": checkout.commit,
+                            "dirty": checkout.is_dirty, "vms": vms}
         write_note(host, "record the author", AUTHOR_NOTE, note)
 
 
-def write_note(host: Host, step: str, path: str, note: Table) -> None:
+def write_note(host: Host, step: str, path: str, note: Mapping[str, object]) -> None:
     """Replaces a file durably, because after --boot it is read only at the next boot."""
     host.run(step, f"""
         umask 022; mkdir -p {PurePosixPath(path).parent}

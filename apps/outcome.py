@@ -5,9 +5,10 @@ import shlex
 import sys
 import time
 from collections.abc import Callable
+from typing import Any
 
+from agent_json import ManifestCheck, ManifestListing, Port, Status, Subject, VolumeJob
 from declared import declared_path
-from facts import Table
 from remote import Failure, Host, printable
 
 # The code and the subject of each.
@@ -47,7 +48,7 @@ def report(hosts: list[Host], known: Errors, timeout: int, vms: list[str] | None
                       "follow the hints in its status; to wait longer, use --timeout")
 
 
-def only(vms: list[str] | None, status: Table) -> Table:
+def only(vms: list[str] | None, status: Status) -> Status:
     """Returns the status without the instances and the updates of other VMs."""
     if vms is None:
         return status
@@ -58,8 +59,8 @@ def only(vms: list[str] | None, status: Table) -> Table:
     return status | {"vms": instances, "updates": updates, "problemDetails": problems}
 
 
-def vm_of(subject: Table) -> str:
-    name: str = subject["name"]
+def vm_of(subject: Subject) -> str:
+    name = subject["name"] or ""
     return name.rpartition("-")[0] if subject["kind"] == "instance" else name
 
 
@@ -75,9 +76,9 @@ def wait_for_manifest(host: Host, timeout: int) -> bool:
         return wanted is not None and current_hash(host) == wanted
 
     def offering() -> list[str]:
-        return [each["node"] for each in query(host, "manifest ls").get("held", []) if each["hash"] == wanted]
+        return [each["node"] for each in list_manifests(host).get("held", []) if each["hash"] == wanted]
 
-    def is_decided(status: Table) -> bool:
+    def is_decided(status: Status) -> bool:
         return has_quorum(status) and (is_current() or 2 * len(offering()) > len(status["nodes"]))
 
     if is_decided(wait_for_status(host, is_decided, timeout)) and (nodes := offering()):
@@ -86,7 +87,7 @@ def wait_for_manifest(host: Host, timeout: int) -> bool:
     return is_current()
 
 
-def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int) -> Table:
+def wait_for_status(host: Host, condition: Callable[[Status], bool], timeout: int) -> Status:
     """Returns the first status that meets the condition, or the last one before the timeout.
 
     The timeout starts again whenever a volume job of a starting instance makes progress.
@@ -94,8 +95,7 @@ def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int
     deadline = time.monotonic() + timeout
     earlier: dict[str, int] = {}
     while not condition(status := read_status(host)):
-        for job in awaited_jobs(status):
-            done = job["progress"]["doneBytes"]
+        for job, done in awaited_jobs(status):
             if job["id"] not in earlier:
                 print(printable(f"waiting for the {job['operation']} of {job['instance']}"), flush=True)
             elif earlier[job["id"]] != done:
@@ -107,23 +107,28 @@ def wait_for_status(host: Host, condition: Callable[[Table], bool], timeout: int
     return status
 
 
-def awaited_jobs(status: Table) -> list[Table]:
-    """Returns the running jobs that may delay a start, such as the snapshot before an update."""
+def awaited_jobs(status: Status) -> list[tuple[VolumeJob, int]]:
+    """Returns the running jobs that may delay a start, such as the snapshot before an update, and their finished bytes."""
     starting = {vm["instance"] for vm in status.get("vms", []) if vm["state"] == "starting"}
-    return [job for job in status.get("volumeJobs", []) if job.get("progress") and job["instance"] in starting]
+    return [(job, progress["doneBytes"]) for job in status.get("volumeJobs", [])
+            if (progress := job.get("progress")) and job["instance"] in starting]
 
 
-def query(host: Host, command: str) -> Table:
-    output = host.read("read the status", f"blixard {command} --json || true")
-    response: Table = json.loads(output or "{}")
-    return response
+def query(host: Host, command: str) -> Any:  # noqa: ANN401 (any JSON)
+    return json.loads(host.read("read the status", f"blixard {command} --json || true") or "{}")
 
 
-def read_status(host: Host) -> Table:
-    return query(host, "status")
+def read_status(host: Host) -> Status:
+    status: Status = query(host, "status")
+    return status
 
 
-def find_member(hosts: list[Host]) -> tuple[Host, Table]:
+def list_manifests(host: Host, *, may_be_stale: bool = False) -> ManifestListing:
+    listing: ManifestListing = query(host, "manifest ls --stale" if may_be_stale else "manifest ls")
+    return listing
+
+
+def find_member(hosts: list[Host]) -> tuple[Host, Status]:
     """Returns the host that knows the most about the cluster, and its status. A host may be new, or its agent down."""
     statuses = {}
     for host in hosts:
@@ -134,42 +139,44 @@ def find_member(hosts: list[Host]) -> tuple[Host, Table]:
 
 
 def current_hash(host: Host) -> str | None:
-    heads = query(host, "manifest ls").get("heads")
+    heads = list_manifests(host).get("heads")
     return heads[-1]["hash"] if heads else None
 
 
 def manifest_hash(host: Host, path: str) -> str | None:
-    return query(host, f"check-manifest {shlex.quote(path)}").get("hash")
+    check: ManifestCheck = query(host, f"check-manifest {shlex.quote(path)}")
+    return check.get("hash")
 
 
-def has_quorum(status: Table) -> bool:
-    return bool((status.get("cluster") or {}).get("quorum"))
+def has_quorum(status: Status) -> bool:
+    cluster = status.get("cluster")
+    return bool(cluster and cluster.get("quorum"))
 
 
-def has_members(status: Table, hosts: list[Host]) -> bool:
+def has_members(status: Status, hosts: list[Host]) -> bool:
     return has_quorum(status) and {node["name"] for node in status["nodes"]} >= {host.name for host in hosts}
 
 
-def errors_of(status: Table) -> Errors:
+def errors_of(status: Status) -> Errors:
     problems = status.get("problemDetails", [])
     return {(each["code"], json.dumps(each["subject"])) for each in problems if each["severity"] == "error"}
 
 
-def update_states(status: Table) -> set[str]:
+def update_states(status: Status) -> set[str]:
     """Leaves out the updates of stopped VMs, which wait for their start."""
     started = {vm["name"] for vm in status.get("vms", []) if vm["state"] != "stopped"}
     return {update["state"] for update in status.get("updates", []) if update["vm"] in started}
 
 
-def held_updates(status: Table) -> dict[str, str]:
+def held_updates(status: Status) -> dict[str, str]:
     """Returns the next step for each update that the cluster or a host holds back, such as one that would leave data."""
     waiting = [update for update in status.get("updates", []) if update["state"] == "waiting"]
-    held = {update["vm"]: update["reason"] for update in waiting if update.get("reason")}
+    held = {update["vm"]: reason for update in waiting if (reason := update.get("reason"))}
     problems = [each for each in status.get("problemDetails", []) if each["code"] == HELD_UPDATE]
-    return held | {vm_of(each["subject"]): each["hint"] for each in problems}
+    return held | {vm_of(each["subject"]): each["hint"] or "" for each in problems}
 
 
-def has_ended(status: Table, hosts: list[Host], known: Errors) -> bool:
+def has_ended(status: Status, hosts: list[Host], known: Errors) -> bool:
     # A VM that an operator has rolled back is in the same state as after a failure, but has no such problem.
     has_failed = any(code in ("update-halted", "update-rolled-back") for code, _ in errors_of(status))
     if has_failed and update_states(status) & {"halted", "returned"}:
@@ -182,7 +189,7 @@ def has_ended(status: Table, hosts: list[Host], known: Errors) -> bool:
     return is_ready(status | {"vms": instances, "problemDetails": problems}, hosts, known)
 
 
-def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:
+def is_ready(status: Status, hosts: list[Host], known: Errors) -> bool:
     """`known` has the errors from before the deployment, which do not count against it."""
     # A crashing instance alternates between several states and errors.
     crashing = {subject for code, subject in known if code in CRASHES}
@@ -194,7 +201,7 @@ def is_ready(status: Table, hosts: list[Host], known: Errors) -> bool:
         and all(vm["state"] not in ("pending", "starting") or vm["instance"] in excused for vm in status["vms"]))
 
 
-def endpoint(address: str, port: Table) -> str:
+def endpoint(address: str, port: Port) -> str:
     scheme = {("tcp", 80): "http", ("tcp", 443): "https"}.get((port["protocol"], port["guestPort"]))
     if not scheme:
         return f"{address}:{port['port']}/{port['protocol']}"

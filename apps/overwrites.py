@@ -3,22 +3,23 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from typing import Literal
 
 from checkout import Checkout, person
-from facts import Table
 from history import History, Release
+from manifest_json import Manifest
 from preview import ask
 from remote import Failure, printable
 
 UNSHALLOW = "this clone is shallow, so fetch its history with `git fetch --unshallow`"
 
 
-def replaced_releases(history: History, current: Table | None, new: Table) -> Iterator[tuple[str, Release]]:
+def replaced_releases(history: History, current: Manifest | None, new: Manifest) -> Iterator[tuple[str, Release]]:
     """Yields what the new manifest does to each VM, and the release that it replaces.
 
     If no host has the current manifest, every VM may change.
     """
-    def differs(part: str, name: str) -> bool:
+    def differs(part: Literal["vms", "firewalls", "services"], name: str) -> bool:
         return current is None or current.get(part, {}).get(name) != new.get(part, {}).get(name)
 
     vms = new.get("vms", {})

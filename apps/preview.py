@@ -5,10 +5,12 @@ import json
 import shlex
 import sys
 from collections import defaultdict
+from collections.abc import Sequence
 
+from agent_json import DeclaredInstance, Plan, Status
 from boot_losses import boot_losses
-from declared import MANIFEST, plan_command, read_json
-from facts import Table
+from declared import MANIFEST, plan_command, read_manifest
+from manifest_json import Vms
 from remote import Failure, Host, printable, script_file
 from systems import parse_systems
 from uplink_losses import uplink_losses
@@ -51,13 +53,13 @@ def record_losses(losses: dict[Host, list[str]]) -> None:
             host.run("record the accepted losses", f"printf '%s\\n' {shlex.join(lost)} >> {ACCEPTED}")
 
 
-def warn_of_unlisted(status: Table, listed: set[str]) -> None:
+def warn_of_unlisted(status: Status, listed: set[str]) -> None:
     for name in sorted({printable(node["name"]) for node in status.get("nodes", [])} - listed):
         print(f"warning: {name} is not in site.nix, so it gets no new runner, but stays a member until you run "
               f"`blixard node remove {name}`")
 
 
-def show_plan(host: Host, manifest: str, status: Table) -> list[str]:
+def show_plan(host: Host, manifest: str, status: Status) -> list[str]:
     """Prints the cluster's plan for a manifest. Returns the instances with data that it removes."""
     declared = read_vms(host, manifest)
     if declared is None:
@@ -69,7 +71,7 @@ def show_plan(host: Host, manifest: str, status: Table) -> list[str]:
         plan = host.read("read the plan", f"{plan_command(manifest)} 2>&1 || "
                                           "echo 'warning: the running agent cannot plan this manifest'")
         print(printable(f"plan for the cluster:\n{plan.rstrip()}"), flush=True)
-        instances = status["vms"]
+        instances: Sequence[DeclaredInstance] = status["vms"]
     else:
         print(printable(f"no plan: no agent responds. The manifest declares {', '.join(declared) or 'no VM'}"), flush=True)
         instances = instances_of(current)
@@ -79,41 +81,46 @@ def show_plan(host: Host, manifest: str, status: Table) -> list[str]:
     return removed
 
 
-def read_vms(host: Host, path: str) -> Table | None:
+def read_vms(host: Host, path: str) -> Vms | None:
     """Returns the VMs of a manifest, or None if there is no such file."""
-    manifest = read_json(host, path)
-    return None if manifest is None else dict(manifest.get("vms", {}))
+    manifest = read_manifest(host, path)
+    return None if manifest is None else manifest.get("vms", {})
 
 
-def instances_of(vms: Table) -> list[Table]:
+def instances_of(vms: Vms) -> list[DeclaredInstance]:
     """Returns the instances of a manifest in the format of the status."""
     return [{"instance": f"{name}-{replica}", "name": name, "replica": replica, "owner": "manifest", "volumesNode": None,
-             "diskMiB": vm.get("diskMiB")} for name, vm in vms.items() for replica in range(len(vm["runners"]))]
+             "diskMiB": vm.get("diskMiB", 0)} for name, vm in vms.items() for replica in range(len(vm["runners"]))]
 
 
-def is_removed(vm: Table, declared: Table) -> bool:
-    return bool(vm["owner"] == "manifest" and vm["replica"] >= len(declared.get(vm["name"], {}).get("runners", [])))
+def is_removed(vm: DeclaredInstance, declared: Vms) -> bool:
+    entry = declared.get(vm["name"])
+    return vm["owner"] == "manifest" and (not entry or vm["replica"] >= len(entry["runners"]))
 
 
-def has_data(vm: Table, declared: Table) -> bool:
-    is_on_shared_storage = any(need.startswith("mount:") for need in declared.get(vm["name"], {}).get("needs") or [])
+def has_data(vm: DeclaredInstance, declared: Vms) -> bool:
+    entry = declared.get(vm["name"])
+    needs = entry.get("needs") if entry else None
+    is_on_shared_storage = any(need.startswith("mount:") for need in needs or [])
     return bool(vm["volumesNode"] or vm["diskMiB"] or is_on_shared_storage)
 
 
-def show_unused_directories(manifests: dict[Host, str], status: Table, vms: list[str] | None = None) -> list[str]:
+def show_unused_directories(manifests: dict[Host, str], status: Status, vms: list[str] | None = None) -> list[str]:
     """Prints the data directories that all or these new guests no longer use. Returns the VMs that have any."""
     unused = defaultdict(set)
     # A host knows only the runners that it has, and that of a pinned VM may be on no other.
     for host, manifest in manifests.items():
         # A host without an agent, or with an older one, has no such plan.
-        plan = host.read("read the plan", f"{plan_command(manifest)} --json 2> /dev/null || true")
+        output = host.read("read the plan", f"{plan_command(manifest)} --json 2> /dev/null || true")
         with contextlib.suppress(ValueError):
-            for each in json.loads(plan).get("unusedDirectories", []):
+            plan: Plan = json.loads(output)
+            for each in plan.get("unusedDirectories", []):
                 vm = each["instance"].rpartition("-")[0]
                 if vms is None or vm in vms:
                     unused[vm].add(each["path"])
 
-    holds_updates = (status.get("cluster") or {}).get("featureLevel", 0) >= HOLDS_SINCE
+    cluster = status.get("cluster")
+    holds_updates = cluster is not None and cluster.get("featureLevel", 0) >= HOLDS_SINCE
     for vm, paths in sorted(unused.items()):
         if holds_updates:
             outcome = f"its update waits for `blixard vm update {vm}`, unless it returns to an earlier release"

@@ -1,24 +1,27 @@
 """Says when a deployment ends a rollback, because any change of a VM deploys all that the flake declares for it."""
 
+from agent_json import Instance, Status
 from changes import NO_DIFFERENCE, compare
-from declared import MANIFEST, declared_path, read_json
-from facts import Table
+from declared import MANIFEST, declared_path, read_manifest
 from history import History, Release
+from manifest_json import Manifest, VmEntry, Vms
 from outcome import manifest_hash
 from preview import ask
 from remote import Host, printable
 
 NEWEST_GENERATION = "ls -d /nix/var/nix/profiles/system-*-link 2> /dev/null | sort -t - -k 2 -n | tail -n 1"
+# The entry from which each VM was rolled back, and its release.
+Rollbacks = dict[str, tuple[VmEntry, Release]]
 
 
-def rolled_back(member: Host, status: Table, history: History, current: Table | None) -> dict[str, tuple[Table, Release]]:
-    """Returns the entry from which each VM was rolled back, alone or with the whole manifest, and its release."""
+def rolled_back(member: Host, status: Status, history: History, current: Manifest | None) -> Rollbacks:
+    """Returns the VMs that were rolled back, alone or with the whole manifest."""
     entries = {}
     if head := history.rolled_back_manifest():
         # The hosts still declare it after `manifest rollback`, and their newest generation does after their own rollback.
         path = declared_path(member, member.read("list its generations", NEWEST_GENERATION).strip() + MANIFEST)
         if manifest_hash(member, path) == head["hash"]:
-            vms = (read_json(member, path) or {}).get("vms", {})
+            vms = (read_manifest(member, path) or {}).get("vms", {})
             entries = {name: (entry, Release.parse(head.get("release"))) for name, entry in vms.items()}
 
     for update in status.get("updates", []):
@@ -28,8 +31,7 @@ def rolled_back(member: Host, status: Table, history: History, current: Table | 
     return entries
 
 
-def show_ended_rollbacks(hosts: list[Host], rollbacks: dict[str, tuple[Table, Release]], instances: list[Table],
-                         vms: Table) -> list[str]:
+def show_ended_rollbacks(hosts: list[Host], rollbacks: Rollbacks, instances: list[Instance], vms: Vms) -> list[str]:
     """Compares the new runner of each planned instance with the rejected one. Returns the VMs without a difference."""
     repeated = []
     for instance in instances:

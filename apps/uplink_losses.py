@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
-from facts import Table
+from ip_json import IpLink, IpRoute
 from systems import Loss, Systems, Texts, rows
 
 # The units that configure addresses which the system does not declare.
@@ -27,7 +27,7 @@ def uplink_losses(systems: Systems) -> Iterator[Loss]:
         return
     # Behind NAT, this differs from the address in site.nix.
     address = connection[2]
-    links = json.loads(systems.host["links"])
+    links: list[IpLink] = json.loads(systems.host["links"])
     uplinks = set()
     for link in links:
         for each in link.get("addr_info", []):
@@ -35,8 +35,8 @@ def uplink_losses(systems: Systems) -> Iterator[Loss]:
                 uplinks.add(link["ifname"])
                 if kind_of(link) != "tun" and is_lost(systems, address, link, is_leased=each.get("dynamic", False)):
                     yield Loss(f"does not configure the address {address}")
-    routes = json.loads(systems.host["routes6" if ":" in address else "routes4"] or "[]")
-    route: Table = min(routes, key=lambda each: each.get("metric", 0), default={})
+    routes: list[IpRoute] = json.loads(systems.host["routes6" if ":" in address else "routes4"] or "[]")
+    route = min(routes, key=lambda each: each.get("metric", 0), default=IpRoute())
     for link in links:
         if link["ifname"] == route.get("dev") and "gateway" in route and route.get("protocol") != "ra":
             uplinks.add(link["ifname"])
@@ -48,15 +48,15 @@ def uplink_losses(systems: Systems) -> Iterator[Loss]:
     yield from host_key_losses(systems)
 
 
-def kind_of(link: Table) -> str:
-    return str(link.get("linkinfo", {}).get("info_kind", ""))
+def kind_of(link: IpLink) -> str:
+    return link.get("linkinfo", {}).get("info_kind", "")
 
 
-def with_lower_links(names: set[str], links: list[Table]) -> list[Table]:
+def with_lower_links(names: set[str], links: list[IpLink]) -> list[IpLink]:
     """Returns the named links, their ports and their parents, without the taps of VMs."""
     named = [link for link in links if link["ifname"] in names]
     ports = {link["ifname"] for link in links if link.get("master") in names and kind_of(link) != "tun"}
-    lower = ports | {link["link"] for link in named if link.get("link")}
+    lower = ports | {parent for link in named if (parent := link.get("link"))}
     return named if lower <= names else with_lower_links(names | lower, links)
 
 
@@ -68,10 +68,11 @@ def section(text: str, name: str) -> str:
     return "".join(re.findall(rf"^\[{name}\]\n(.*?)(?=^\[|\Z)", text, re.MULTILINE | re.DOTALL))
 
 
-def matches(network: str, link: Table) -> bool:
+def matches(network: str, link: IpLink) -> bool:
     """Evaluates the conditions of a .network file on names and MAC addresses, and assumes that the others are met."""
-    values = {"Name": [link["ifname"], *link.get("altnames", [])], "MACAddress": [link.get("address"), link.get("permaddr")],
-              "PermanentMACAddress": [link.get("permaddr", link.get("address"))]}
+    mac = link.get("address", "")
+    values = {"Name": [link["ifname"], *link.get("altnames", [])], "MACAddress": [mac, link.get("permaddr", "")],
+              "PermanentMACAddress": [link.get("permaddr", mac)]}
     for key, own in values.items():
         if patterns := setting(section(network, "Match"), key):
             found = any(fnmatchcase(value.lower(), each.lower().lstrip("!")) for value in own if value for each in patterns)
@@ -80,7 +81,7 @@ def matches(network: str, link: Table) -> bool:
     return True
 
 
-def networks(system: Texts, links: list[Table]) -> str:
+def networks(system: Texts, links: list[IpLink]) -> str:
     """Returns the .network files of these links, and of the bridges, bonds and VLANs that those files put on top."""
     if "systemd-networkd.service" not in system["units"].split():
         return ""
@@ -90,14 +91,14 @@ def networks(system: Texts, links: list[Table]) -> str:
     return networks(system, links + [{"ifname": name} for name in upper]) if upper else found
 
 
-def scripts(system: Texts, links: list[Table]) -> str:
+def scripts(system: Texts, links: list[IpLink]) -> str:
     """Returns the network scripts, if they give one of these links an address, a master or an upper link."""
     commands = re.findall(r".*\b(?:ip (?:-\S+ )*a\w*|master|add link) .*", system["network-scripts"])
     names = {name for link in links for name in [link["ifname"], *link.get("altnames", [])]}
     return system["network-scripts"] if names & set(re.findall(r"[\w.-]+", " ".join(commands))) else ""
 
 
-def is_static(system: Texts, address: str, links: list[Table]) -> bool:
+def is_static(system: Texts, address: str, links: list[IpLink]) -> bool:
     declared = " ".join(setting(networks(system, links), "(?:Address|Gateway)"))
     for word in re.findall(r"[\w:.]+", f"{declared} {scripts(system, links)}"):
         with contextlib.suppress(ValueError):
@@ -106,20 +107,20 @@ def is_static(system: Texts, address: str, links: list[Table]) -> bool:
     return False
 
 
-def clients(system: Texts, links: list[Table]) -> set[str]:
+def clients(system: Texts, links: list[IpLink]) -> set[str]:
     found = {CLIENTS[unit] for unit in system["units"].split() if unit in CLIENTS}
     has_dhcp = set(setting(networks(system, links), "DHCP")) - {"no", "false"}
     return found | {"DHCP"} if has_dhcp else found
 
 
-def is_lost(systems: Systems, address: str, link: Table, *, is_leased: bool) -> bool:
+def is_lost(systems: Systems, address: str, link: IpLink, *, is_leased: bool) -> bool:
     links = with_lower_links({link["ifname"]}, json.loads(systems.host["links"]))
     # A switch can leave the ports of a bond or a bridge in place, so only the next boot would show that it has none.
     cards = [each for each in links if not kind_of(each)]
     return any(is_lost_on(systems, address, start, is_leased=is_leased) for start in (links, cards) if start)
 
 
-def is_lost_on(systems: Systems, address: str, links: list[Table], *, is_leased: bool) -> bool:
+def is_lost_on(systems: Systems, address: str, links: list[IpLink], *, is_leased: bool) -> bool:
     if is_static(systems.new, address, links):
         return False
     if is_static(systems.booted, address, links):
@@ -129,7 +130,7 @@ def is_lost_on(systems: Systems, address: str, links: list[Table], *, is_leased:
     return bool(old) and not (new if is_leased else old <= new)
 
 
-def creates(system: Texts, link: Table) -> bool:
+def creates(system: Texts, link: IpLink) -> bool:
     """Returns whether the system creates a link of this kind, under any name."""
     kind = kind_of(link)
     number = str(link["linkinfo"].get("info_data", {}).get("id")) if kind == "vlan" else None
@@ -143,7 +144,7 @@ def mentions(system: Texts, word: str) -> bool:
     return word in re.findall(r"[\w.-]+", f"{system['networkd']} {system['network-scripts']}")
 
 
-def link_losses(systems: Systems, link: Table) -> Iterator[Loss]:
+def link_losses(systems: Systems, link: IpLink) -> Iterator[Loss]:
     name = link["ifname"]
     kind = kind_of(link)
     dropped = set(systems.booted["units"].split()) - set(systems.new["units"].split())
@@ -151,7 +152,7 @@ def link_losses(systems: Systems, link: Table) -> Iterator[Loss]:
     if is_missing and (creates(systems.booted, link) or "NetworkManager.service" in dropped):
         yield Loss(f"does not create the {kind} link {name}")
     elif kind == "bond":
-        mode = link["linkinfo"].get("info_data", {}).get("mode")
+        mode = link["linkinfo"].get("info_data", {}).get("mode", "")
         if mentions(systems.booted, mode) and not mentions(systems.new, mode):
             yield Loss(f"does not give {name} the mode {mode}")
     unnamed = set(systems.booted["link-names"].split()) - set(systems.new["link-names"].split())

@@ -10,13 +10,14 @@ import shlex
 import sys
 
 import declared
+from agent_json import Plan
 from amendment import FULL_DEPLOYMENT, NeedsFullDeployment, amend, runners_of
 from changes import changed_entries, planned_instances, show_changes
-from declared import MANIFEST, read_json
+from declared import MANIFEST, read_json, read_manifest
 from evaluation import Flake, build_parts, without_contexts
-from facts import Table
 from history import History, Release, read_current, read_history, record_author
 from lock import Locks
+from manifest_json import DeployedSummaries, EvaluatedVms, Manifest, Part, Vms
 from noted_releases import note_releases, recall_releases
 from outcome import errors_of, find_member, has_quorum, report
 from overwrites import ask_about_uncommitted, catch_up_hint, refuse_overwrites, replaced_releases, show_uncommitted
@@ -84,16 +85,16 @@ def deploy_vms(hosts: list[Host], flake: Flake, locks: Locks, arguments: argpars
     report(sorted(hosts, key=lambda host: host != member), errors_of(status), arguments.timeout, names)
 
 
-def read_system(hosts: list[Host]) -> tuple[Table, Table]:
+def read_system(hosts: list[Host]) -> tuple[Manifest, DeployedSummaries]:
     """Returns the manifest and the summaries in the hosts' systems, which must be the same now and after a reboot."""
     found = []
     for host in hosts:
-        manifest = read_json(host, MANIFEST)
-        summaries = read_json(host, SUMMARIES)
+        manifest = read_manifest(host, MANIFEST)
+        summaries: DeployedSummaries | None = read_json(host, SUMMARIES)
         if manifest is None or summaries is None:
             raise NeedsFullDeployment(
                 f"{host.name}: its system is from an older Blixard, or has no manifest from lib.mkManifest")
-        if read_json(host, BOOT_DEFAULT + MANIFEST) not in (None, manifest):
+        if read_manifest(host, BOOT_DEFAULT + MANIFEST) not in (None, manifest):
             raise Failure(f"{host.name}: its boot default declares other VMs, so a reboot would undo the change",
                           "finish the deployment that has left it: after --boot, reboot the host; after a failure, "
                           f"{FULL_DEPLOYMENT} from the same commit or a later one")
@@ -103,7 +104,7 @@ def read_system(hosts: list[Host]) -> tuple[Table, Table]:
     return found[0]
 
 
-def require_current(hosts: list[Host], history: History) -> Table:
+def require_current(hosts: list[Host], history: History) -> Manifest:
     if current := read_current(hosts, history):
         return current
     if not history.heads:
@@ -116,12 +117,13 @@ def require_current(hosts: list[Host], history: History) -> Table:
                   f"{FULL_DEPLOYMENT}")
 
 
-def evaluate_and_build(flake: Flake, names: list[str], old: Table, deployed: Table) -> tuple[Table, list[str]]:
+def evaluate_and_build(flake: Flake, names: list[str], old: Manifest,
+                       deployed: DeployedSummaries) -> tuple[Manifest, list[str]]:
     """Returns the amended manifest, and the runners that were built for it."""
     encoded = flake.evaluate_vms(names)
     if encoded is None:
         raise Failure("--vm requires a flake whose hosts get their manifestFile from lib.mkManifest", FULL_DEPLOYMENT)
-    source = without_contexts(encoded)
+    source: EvaluatedVms[Part] = without_contexts(encoded)
     new = amend(old, deployed, source, names)
 
     for name in names:
@@ -130,12 +132,12 @@ def evaluate_and_build(flake: Flake, names: list[str], old: Table, deployed: Tab
     return new, build_parts(flake, encoded["parts"])
 
 
-def runnable(host: Host, vms: Table) -> Table:
+def runnable(host: Host, vms: Vms) -> Vms:
     """Returns those of the VMs that could run on the host."""
     return {name: vm for name, vm in vms.items() if not host.is_witness and vm.get("host") in (None, host.name)}
 
 
-def copy_missed_runners(host: Host, hosts: list[Host], vms: Table, history: History) -> None:
+def copy_missed_runners(host: Host, hosts: list[Host], vms: Vms, history: History) -> None:
     """Gives the host the runners of these amended VMs, if an earlier deployment has skipped it.
 
     They come from another host, because this flake may declare other ones.
@@ -157,7 +159,7 @@ def has_paths(host: Host, paths: list[str]) -> bool:
     return not host.read("look for runners", f"nix-store --check-validity --print-invalid {shlex.join(paths)}").strip()
 
 
-def stage(host: Host, manifest: Table, vms: Table, built: list[str], *, is_dry_run: bool) -> str:
+def stage(host: Host, manifest: Manifest, vms: Vms, built: list[str], *, is_dry_run: bool) -> str:
     """Gives the host the manifest, and the built runners that it needs for these VMs. Returns the manifest's path."""
     path = declared.store_manifest(host, manifest)
     runners = runners_of(runnable(host, vms))
@@ -177,7 +179,7 @@ def stage(host: Host, manifest: Table, vms: Table, built: list[str], *, is_dry_r
 def require_valid(host: Host, manifest: str) -> None:
     """Fails if the agent refuses the manifest, which the build of a full deployment would have checked."""
     output = host.read("plan the change", f"blixard plan --json {shlex.quote(manifest)} 2>&1 || true")
-    plan: Table = json.loads(output) if output.startswith("{") else {}
+    plan: Plan = json.loads(output) if output.startswith("{") else {}
     if "changes" not in plan:
         cause = plan.get("message", output.strip())
         raise Failure(f"{host.name}: cannot plan the change: {cause}", "fix that, and deploy again; no host was changed")
