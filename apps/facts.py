@@ -71,7 +71,7 @@ def parse_sections(output: str) -> dict[str, str]:
 def is_of_another_machine(path: Path, address: str, interfaces: str) -> bool:
     """Compares the main link in a file of facts with a host's address, and with any listing of its interfaces."""
     try:
-        facts: Facts = json.loads(path.read_text())
+        facts: Facts = json.loads(path.read_bytes())
         return any(
             link["permanentMac"].lower() not in interfaces
             or address not in [one["Address"].partition("/")[0] for one in link["addresses"]]

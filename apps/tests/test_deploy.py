@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import json
 import unittest
 from dataclasses import dataclass
 from unittest import mock
@@ -40,6 +41,16 @@ class Surveys(LocalHostTest):
         deploy.check_survey(self.host)
         fstab.write_text("/dev/disk/by-uuid/usb-1 /usb ext4 ro 0 2\n")
         self.assertRaisesRegex(Failure, "lacks the disk usb-1", deploy.check_survey, self.host)
+
+    def test_the_facts_of_another_machine_are_refused_even_with_a_byte_order_mark(self):
+        self.enterContext(contextlib.chdir(self.root))
+        link = {"isMain": True, "permanentMac": "02:00:00:00:00:01", "addresses": [{"Address": "192.0.2.1/24"}]}
+        for mark in ["", "\N{BYTE ORDER MARK}"]:
+            self.write("facts-alpha.json", mark + json.dumps({"links": [link]}))
+            self.program("ip", "echo link/ether 02:00:00:00:00:01")
+            deploy.check_survey(self.host)
+            self.program("ip", "echo link/ether 02:00:00:00:00:02")
+            self.assertRaisesRegex(Failure, "does not describe the machine", deploy.check_survey, self.host)
 
 
 class Generations(LocalHostTest):
