@@ -233,7 +233,8 @@ def share_secret(hosts: list[Host], may_create: bool) -> None:
     found = {host: host.run("read its cluster secret", f"echo; [ ! -e {SECRET} ] || base64 -w 0 {SECRET}") for host in hosts}
     # A login script may have printed something first.
     owners = {host: encoded for host, output in found.items() if (encoded := output.rpartition("\n")[2])}
-    if len({base64.b64decode(encoded).strip() for encoded in owners.values()}) > 1:
+    # Like the agent, this ignores only the line breaks at the end.
+    if len({base64.b64decode(encoded).rstrip(b"\r\n") for encoded in owners.values()}) > 1:
         names = ", ".join(host.name for host in owners)
         raise Failure(f"the cluster secrets of {names} are not all the same; no host was switched",
                       f"compare `sha256sum {SECRET}`, and remove that file where it is wrong")

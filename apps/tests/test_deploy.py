@@ -1,5 +1,6 @@
 """When a deployment stops before it reaches the next host."""
 
+import base64
 import contextlib
 import io
 import json
@@ -51,6 +52,19 @@ class Surveys(LocalHostTest):
             deploy.check_survey(self.host)
             self.program("ip", "echo link/ether 02:00:00:00:00:02")
             self.assertRaisesRegex(Failure, "does not describe the machine", deploy.check_survey, self.host)
+
+
+class Secrets(unittest.TestCase):
+    def share(self, *secrets):
+        hosts = [mock.Mock(**{"run.return_value": "\n" + base64.b64encode(secret).decode()}) for secret in secrets]
+        for number, host in enumerate(hosts):
+            host.name = f"host{number}"
+        deploy.share_secret(hosts, may_create=False)
+
+    def test_secrets_may_differ_only_in_their_final_line_breaks(self):
+        self.share(b"secret", b"secret\n", b"secret\r\n")
+        for other in [b"secret \n", b" secret", b"\nsecret"]:
+            self.assertRaisesRegex(Failure, "not all the same", self.share, b"secret", other)
 
 
 class Generations(LocalHostTest):
