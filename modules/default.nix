@@ -43,6 +43,7 @@
     ./host/shared-storage.nix
     ./host/shutdown-order.nix
     ./host/store-share.nix
+    ./host/switch-check.nix
     ./cluster/tasks.nix
     ./host/tunnel.nix
     ./host/units.nix

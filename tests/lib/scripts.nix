@@ -52,8 +52,8 @@ let
         scratchVolumes = [ "cache.img" ];
         config = {
           imports = [
-            ../../modules/guest.nix
-            ../../modules/job.nix
+            ../../modules/guest/guest.nix
+            ../../modules/guest/job.nix
           ];
           system.stateVersion = "26.05";
           systemd.enableStrictShellChecks = true;
@@ -113,6 +113,7 @@ let
     in
     lib.concatMapAttrs ofService (own config.systemd.services)
     // own (lib.listToAttrs (map (program: lib.nameValuePair program.name program.text) programs))
+    // prefixed "pre-switch." (own config.system.preSwitchChecks)
     // prefixed "activation." (
       lib.mapAttrs (_: script: script.text or script) (own config.system.activationScripts)
     );
