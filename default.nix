@@ -21,9 +21,9 @@ let
     }).blixard;
 in
 {
-  nixosModules.default = import ./modules/with.nix { inherit microvm package; };
-  nixosModules.guest = ./modules/guest.nix;
-  nixosModules.job = ./modules/job.nix;
+  nixosModules.default = import ./modules/lib/with.nix { inherit microvm package; };
+  nixosModules.guest = ./modules/guest/guest.nix;
+  nixosModules.job = ./modules/guest/job.nix;
   overlays.default = overlay;
   lib = {
     mkManifest =
@@ -32,7 +32,7 @@ in
         modules,
         specialArgs ? { },
       }:
-      import ./modules/mk-manifest.nix
+      import ./modules/lib/mk-manifest.nix
         {
           inherit (pkgs) lib;
           inherit microvm;
@@ -41,7 +41,7 @@ in
           inherit pkgs modules specialArgs;
           package = package pkgs;
         };
-    oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
+    oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/lib/one-manifest.nix { inherit hosts; };
     mkFitCheck =
       {
         pkgs,

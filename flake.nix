@@ -43,15 +43,15 @@
 
       nixosModules = {
         default = self.nixosModules.blixard;
-        blixard = import ./modules/with.nix {
+        blixard = import ./modules/lib/with.nix {
           flake = self;
           microvm = microvm.outPath;
           package = packageFor;
         };
         # For the config of a VM.
-        guest = ./modules/guest.nix;
+        guest = ./modules/guest/guest.nix;
         # For a microVM that runs as a task.
-        job = ./modules/job.nix;
+        job = ./modules/guest/job.nix;
       };
 
       # { pkgs, modules, specialArgs ? { } } → the manifest of the VMs that the modules declare, evaluated once for all hosts.
@@ -61,7 +61,7 @@
           modules,
           specialArgs ? { },
         }:
-        import ./modules/mk-manifest.nix
+        import ./modules/lib/mk-manifest.nix
           {
             inherit lib;
             microvm = microvm.outPath;
@@ -72,7 +72,8 @@
           };
 
       # { pkgs, hosts } → a check that fails if two NixOS configurations declare different manifests.
-      lib.oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
+      lib.oneManifest =
+        { pkgs, hosts }: pkgs.callPackage ./modules/lib/one-manifest.nix { inherit hosts; };
 
       # { pkgs, hosts, capacities } → a check that fails unless the VMs survive the loss of any one of these hosts.
       lib.mkFitCheck =

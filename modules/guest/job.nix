@@ -31,9 +31,6 @@ let
   stop = if config.microvm.hypervisor == "cloud-hypervisor" then "poweroff" else "reboot";
 in
 {
-  # A guest that imports both this file and its public path gets the module once.
-  key = toString ../job.nix;
-
   options.blixard.job.script = lib.mkOption {
     type = lib.types.lines;
     example = "restic check";

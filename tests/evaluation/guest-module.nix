@@ -1,4 +1,4 @@
-# Which guests get the default readiness check of modules/guest.nix: fails with the cases that are wrong.
+# Which guests get the default readiness check of modules/guest/guest.nix: fails with the cases that are wrong.
 {
   lib,
   pkgs,
@@ -28,7 +28,7 @@ let
         ../../modules/guest/guest.nix
         ../../modules/guest/login.nix
         ../../modules/guest/job.nix
-        ../../modules/job.nix
+        ../../modules/guest/job.nix
       ];
     };
     "AllowUsers with root" = ssh {
@@ -67,7 +67,7 @@ let
       inherit (pkgs.stdenv.hostPlatform) system;
       modules = [
         (microvm + "/nixos-modules/microvm")
-        ../../modules/guest.nix
+        ../../modules/guest/guest.nix
         (if module ? microvm then { } else interface "tap")
         module
       ];

@@ -189,12 +189,12 @@ let
       cfg = releasedCfg;
     };
 
-  host = hostWith { } ../../modules;
+  host = hostWith { } ../../modules/guest;
   inherit
     ((hostWith {
       stateless = true;
       guestModule = false;
-    } ../../modules).services.blixard.rendered
+    } ../../modules/guest).services.blixard.rendered
     )
     manifest
     ;

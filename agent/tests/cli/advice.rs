@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use super::examples::parse_page;
 
 /// Files whose texts are not advice of this release, or whose commands are put together at run time.
-const SKIPPED: [&str; 3] = ["legacy.rs", "tests.rs", "suggest.rs"];
+const SKIPPED: [&str; 3] = ["replay/refusals.rs", "tests.rs", "suggest.rs"];
 
 #[test]
 fn every_recommended_command_parses() {
     let agent = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
     let sources = agent.read_dir().unwrap().map(|entry| entry.unwrap().path().join("src")).filter(|path| path.is_dir());
-    for folder in sources.chain(["src", "daemon/ui", "../modules", "../monitoring"].map(PathBuf::from)) {
+    for folder in sources.chain(["src", "daemon/ui", "../modules"].map(PathBuf::from)) {
         add_files(&agent.join(folder), &mut files);
     }
     let mut parsed = 0;

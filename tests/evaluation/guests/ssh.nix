@@ -8,7 +8,7 @@ let
     volume
     withoutRootVolume
     ;
-  guestModule = ../../../modules/guest.nix;
+  guestModule = ../../../modules/guest/guest.nix;
   withGuestModule =
     module:
     networked {

@@ -149,7 +149,7 @@ let
       holds = { entry, ... }: entry.diskMiB > 4096;
     };
     "Blixard's own disks are not volumes" = {
-      vm = networked ../../../modules/guest.nix // {
+      vm = networked ../../../modules/guest/guest.nix // {
         stateless = true;
         savedFiles = [ "/etc/key" ];
       };

@@ -1,2 +1,0 @@
-# Public path of lib/mk-manifest.nix.
-import ./lib/mk-manifest.nix

@@ -1,2 +1,0 @@
-# Public path of lib/one-manifest.nix.
-import ./lib/one-manifest.nix

@@ -1,2 +1,0 @@
-# Public path of lib/with.nix.
-import ./lib/with.nix
