@@ -50,7 +50,7 @@ let
       Declare the VM with config or image, or set its option network = [ ].
     '';
 
-  # An agent of 0.3.0 refuses the fields that it does not know.
+  # Defaults are omitted, so that an unchanged declaration keeps its manifest.
   render =
     private:
     let

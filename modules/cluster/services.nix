@@ -191,7 +191,7 @@ let
       guestPort = first;
       lastPort = last;
     };
-  # An agent of 0.3.0 refuses the fields that it does not know.
+  # Defaults are omitted, so that an unchanged declaration keeps its manifest.
   render =
     name:
     { service, ... }:

@@ -139,7 +139,7 @@ in
       default = false;
       description = ''
         Whether a backup to {option}`directory` stores only what has changed, and shares the rest by hard links. Each
-        image is then a directory of pieces, which Blixard 0.3.0 cannot read: upgrade all hosts that use the target first.
+        image is then a directory of pieces.
       '';
     };
     mountPoint = mkOption {

@@ -1,4 +1,4 @@
-# Reports the cluster options that are set on a host which does not evaluate the manifest, and so would be ignored.
+# Refuses the cluster options that are set on a host which does not evaluate the manifest, and so would be ignored.
 {
   config,
   lib,
@@ -25,30 +25,23 @@ let
     lib.filter isSet (lib.collect lib.isOption (removeAttrs options.services.blixard readByHosts))
   );
   hasFile = isStated options.services.blixard.manifestFile && cfg.manifestFile != null;
-  # Released configurations build with these.
-  isTolerated = name: name == "cpuModel" || lib.hasPrefix "scheduling." name;
-  ignored = lib.partition isTolerated (lib.optionals (hasFile || cfg.vms == null) stated);
-
-  report =
-    names:
-    lib.optional (names != [ ]) ''
-      services.blixard on ${config.networking.hostName}: ${lib.concatStringsSep ", " names} would be ignored, because this host ${
-        if hasFile then "uses a prebuilt manifest" else "declares no VMs and therefore no manifest"
-      }.
-      ${
-        if hasFile then
-          "Set them in the modules of lib.mkManifest, which is vms.nix in the template, or remove manifestFile."
-        else
-          "Also set services.blixard.vms ({ } is enough), or set these options on the hosts that declare the VMs."
-      }
-    '';
+  ignored = lib.optionals (hasFile || cfg.vms == null) stated;
 in
 {
   config = lib.mkIf cfg.enable {
-    assertions = map (message: {
+    assertions = lib.optional (ignored != [ ]) {
       assertion = false;
-      inherit message;
-    }) (report ignored.wrong);
-    warnings = report ignored.right;
+      message = ''
+        services.blixard on ${config.networking.hostName}: ${lib.concatStringsSep ", " ignored} would be ignored, because this host ${
+          if hasFile then "uses a prebuilt manifest" else "declares no VMs and therefore no manifest"
+        }.
+        ${
+          if hasFile then
+            "Set them in the modules of lib.mkManifest, which is vms.nix in the template, or remove manifestFile."
+          else
+            "Also set services.blixard.vms ({ } is enough), or set these options on the hosts that declare the VMs."
+        }
+      '';
+    };
   };
 }

@@ -36,9 +36,7 @@ in
           (path "-${node.data_dir}")
           "-/run/blixard"
         ];
-        # An older release would pass it on to the runner's command.
-        AmbientCapabilities = lib.optional (lib.versionAtLeast (cfg.package.version or "0.5"
-        ) "0.5") "CAP_SYS_ADMIN";
+        AmbientCapabilities = [ "CAP_SYS_ADMIN" ];
         PrivateDevices = true;
         # It would block openat2, with which virtiofsd keeps the guest within the directory.
         RestrictSUIDSGID = false;

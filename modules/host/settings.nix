@@ -312,7 +312,7 @@ in
       readOnly = true;
       description = ''
         The settings as written to config.toml. Null values are omitted, so that the agent uses its defaults. So are the
-        relay's defaults, because earlier agents reject that table.
+        relay's default settings.
       '';
       default =
         let

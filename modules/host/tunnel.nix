@@ -22,11 +22,8 @@ let
     7426
     7427
   ];
-  # Port 53 is redirected to the other one, except by a package of 0.3.0; see agent/net/src/plan/private/dns.rs.
-  dnsPorts = [
-    53
-    7428
-  ];
+  # Port 53 is redirected to this one; see agent/net/src/plan/private/dns.rs.
+  dnsPort = 7428;
 
   # Without the rest of NixOS, there is no firewall to examine.
   isNixos = options ? boot;
@@ -120,8 +117,11 @@ in
         interfaces = {
           ${tunnel}.allowedUDPPorts = innerPorts;
           ${bridgeOf (if backend == "iptables" then "+" else "*")} = {
-            allowedTCPPorts = dnsPorts;
-            allowedUDPPorts = dnsPorts ++ [ 67 ];
+            allowedTCPPorts = [ dnsPort ];
+            allowedUDPPorts = [
+              67
+              dnsPort
+            ];
           };
         };
         extraForwardRules = lib.mkIf (backend == "nftables") ''iifname "${bridgeOf "*"}" accept'';

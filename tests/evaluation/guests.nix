@@ -79,7 +79,7 @@ let
       # Evaluates the runners too.
       lib.optional (!builtins.deepSeq facts.entry (holds facts)) "${name}: is not honoured";
 
-  manifestFile = import ../../modules/mk-manifest.nix { inherit lib microvm; } {
+  manifestFile = import ../../modules/lib/mk-manifest.nix { inherit lib microvm; } {
     inherit pkgs;
     package = pkgs.hello;
     specialArgs.inputs.mail.networking.hostName = "mx1";
@@ -113,7 +113,7 @@ let
   agree =
     hosts:
     (builtins.tryEval (
-      pkgs.callPackage ../../modules/one-manifest.nix {
+      pkgs.callPackage ../../modules/lib/one-manifest.nix {
         hosts = lib.mapAttrs (_: services: { config = { inherit services; }; }) hosts;
       }
     )).success;
@@ -130,7 +130,9 @@ let
       !lib.any (hasInfix "names has no effect") manifestFile.warnings
     ) "lib.mkManifest ignores a host's option"
     ++ lib.optional (
-      !lib.any (hasInfix "preemption would be ignored") carrier.warnings
+      !lib.any (
+        each: !each.assertion && hasInfix "preemption would be ignored" each.message
+      ) carrier.assertions
     ) "a host ignores a cluster option"
     ++ lib.optional (
       !lib.any (each: !each.assertion && hasInfix "tap7-0" each.message) carrier.assertions
