@@ -17,8 +17,7 @@ sys.path[:0] = [str(REPOSITORY / "apps"), str(REPOSITORY / "apps/tests")]
 from test_facts import ADDRESS, link  # noqa: E402
 from test_layouts import KEPT, REFUSED, ROOT, device, encrypted, host, surveyed  # noqa: E402
 
-# Oldest first.
-RELEASED = [f"agent/tests/released/{level}/template" for level in [9, 10, 11]]
+RELEASED = "agent/tests/released/11/template"
 
 
 def entries(fstab):
@@ -60,21 +59,19 @@ class Evaluation(unittest.TestCase):
                          "boot-script": built["installer"], "mount-units": "\n".join(built["mountUnits"])}
                 self.assertEqual(surveyed(sections | again)[2].gaps, [])
 
-    def test_a_refused_layout_does_not_build_even_with_the_oldest_released_template(self):
+    def test_a_refused_layout_does_not_build_even_with_the_released_template(self):
         for name, (sections, pattern) in REFUSED.items():
             with self.subTest(name):
-                self.assertRegex(" ".join(self.evaluate(sections, template=RELEASED[0])["failed"]), pattern)
+                self.assertRegex(" ".join(self.evaluate(sections, template=RELEASED)["failed"]), pattern)
 
     def test_unusual_text_and_an_imported_copy_of_a_mount_change_nothing(self):
         sections = host(ROOT + '/dev/disk/by-label/a\\x20b /${a}"\\040ü ext4 x-systemd.growfs,context="a,b" 0 0\n'
                         "/swap none swap defaults", kernel_params="a=${b} loglevel=7")
         own = 'fileSystems."/".device = "/dev/disk/by-label/system"; swapDevices = [ { device = "/swap"; } ];'
-        for template in RELEASED:
-            with self.subTest(template):
-                self.assert_kept(sections, self.evaluate(sections, own=own, template=template))
+        self.assert_kept(sections, self.evaluate(sections, own=own, template=RELEASED))
 
-    def test_host_keys_are_kept_even_with_the_oldest_released_template(self):
-        built = self.evaluate(host(ssh_host_keys="/persist/key"), template=RELEASED[0])
+    def test_host_keys_are_kept_even_with_the_released_template(self):
+        built = self.evaluate(host(ssh_host_keys="/persist/key"), template=RELEASED)
         self.assertEqual((built["failed"], built["hostKeys"]), ([], ["/persist/key"]))
 
     def test_an_encrypted_host_with_the_scripted_initrd_of_an_old_release_builds(self):

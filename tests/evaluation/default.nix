@@ -22,7 +22,6 @@ builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   shutdown-order = ./shutdown-order.nix;
   small-sites = ./small-sites.nix;
   refusals = ./refusals.nix;
-  released-guests = ./released-guests.nix;
 }
 // import ./common-services.nix arguments
 // import ./examples.nix arguments

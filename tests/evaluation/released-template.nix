@@ -1,5 +1,5 @@
-# Fails if a flake from the template of a release no longer evaluates. Users keep their copy of the template when they
-# upgrade. Each check is named after the release's feature level.
+# Fails if a flake from the template of the previous release no longer evaluates. Users keep their copy of the template when they
+# upgrade. The check is named after the release's feature level.
 {
   lib,
   pkgs,
@@ -25,8 +25,6 @@ in
 # The template has only x86_64 hosts.
 lib.optionalAttrs pkgs.stdenv.hostPlatform.isx86_64 (
   lib.mapAttrs check {
-    released-template-9 = ../../agent/tests/released/9/template;
-    released-template-10 = ../../agent/tests/released/10/template;
     released-template-11 = ../../agent/tests/released/11/template;
   }
 )

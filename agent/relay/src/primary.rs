@@ -414,14 +414,9 @@ mod tests {
     /// An unreadable file counts as missing, so nothing else would show a changed format.
     #[test]
     fn the_state_of_a_released_primary_is_read() {
-        let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
-        for level in 7..=11 {
-            let path = format!("{releases}/{level}/run/source/relay/primary/mail-0.json");
-            let stored: Stored = run_dir::read(path.as_ref()).unwrap().unwrap();
-            assert!(stored.mirrors.is_some(), "level {level}");
-            if level >= 11 {
-                assert_eq!((stored.positions.len(), stored.connections.len()), (1, 1), "level {level}");
-            }
-        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/11/run/source/relay/primary/mail-0.json");
+        let stored: Stored = run_dir::read(path.as_ref()).unwrap().unwrap();
+        assert!(stored.mirrors.is_some());
+        assert_eq!((stored.positions.len(), stored.connections.len()), (1, 1));
     }
 }

@@ -1,5 +1,7 @@
 //! Compatibility with data from released versions: all of it opens, and replaying a log yields the same bytes.
 
+mod levels_2_to_5;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -16,7 +18,7 @@ use blixard_daemon::enrollment::Enrollment;
 use blixard_daemon::volume_jobs::{JobDir, JobId, StopRequest};
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::run_dir::{self, InstalledVm, RunDir};
+use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::progress::Progress;
@@ -301,10 +303,6 @@ fn the_files_of_a_host_of_level_6_are_read() {
         std::fs::create_dir_all(to.parent().unwrap()).unwrap();
         std::fs::copy(release_of(6).join("host").join(name), to).unwrap();
     };
-    let installed: InstalledVm = run_dir::read(&release_of(6).join("host/installed-vm.json")).unwrap().unwrap();
-    assert_eq!((installed.unit.instance.to_string().as_str(), installed.unit.failover), ("web-0", Failover::Automatic));
-    assert_eq!(installed.unit.addresses.unwrap().own, ["192.168.1.200/24 fd00::/64"]);
-
     copy("volume-note.json", dir.path().join("vms/.volumes/db-0.json"));
     std::fs::create_dir(dir.path().join("vms/db-0")).unwrap();
     std::fs::write(dir.path().join("vms/db-0/data.img"), "data").unwrap();
@@ -321,13 +319,7 @@ fn the_files_of_a_host_of_level_6_are_read() {
 /// An unreadable record counts as missing, and an unreadable renewal ends its test copy.
 #[test]
 fn released_volume_jobs_keep_their_records_renewals_and_stop_requests() {
-    for level in 10..=*RECORDED_LEVELS.end() {
-        assert_recorded_jobs(&release_of(level).join("run/jobs"));
-    }
-}
-
-/// Asserts that a run directory has the jobs that `tests/upgrade/record.py` has started.
-fn assert_recorded_jobs(directory: &Path) {
+    let directory = &release_of(*RECORDED_LEVELS.end()).join("run/jobs");
     let jobs = JobDir::new(&RunDir::new(directory));
     let mut copies = Vec::new();
     for file in std::fs::read_dir(directory.join("volume-jobs")).unwrap().map(Result::unwrap) {

@@ -1,4 +1,4 @@
-//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 to 11.
+//! Compatibility with the volumes, snapshots and backups of every release, and with the run directories of the previous one.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use std::process::Command;
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::confinement::{Gap, gaps_of};
+use blixard_host::confinement::Gap;
 use blixard_host::guest_monitor::guest_io::IoRecord;
 use blixard_host::guest_monitor::image::ImageFault;
 use blixard_host::net::exchange;
@@ -34,6 +34,11 @@ use tokio::net::UnixListener;
 /// Returns the fixture directory of each release from this feature level on.
 fn releases_since(level: u8) -> impl Iterator<Item = PathBuf> {
     (level..=11).map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/released/{level}")))
+}
+
+/// Returns a fixture of the previous release, the only one whose programs can still be running.
+fn previous_release(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released/11").join(path)
 }
 
 fn mail() -> InstanceId {
@@ -152,30 +157,25 @@ fn the_absent_backups_of_level_11_keep_their_field() {
 
 #[test]
 fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
-    for release in releases_since(7) {
-        let source = RunDir::new(release.join("run/source"));
-        let target = RunDir::new(release.join("run/target"));
-        for host in [&source, &target] {
-            assert_round_trip::<InstalledVm>(&host.vm(&mail()));
-            assert_round_trip::<RunRecord>(&host.vm_run(&mail()).run());
-            assert_round_trip::<relay::OrdersFile>(&host.relay_orders());
-            assert_round_trip::<migration::MigrationStatus>(&host.migration_status(&mail()));
-        }
-        assert_round_trip::<relay::ReplicationStatus>(&source.relay_status(&mail()));
-        assert_round_trip::<migration::MigrationHold>(&target.vm_hold(&mail()));
-        assert_eq!(source.relay_primaries(), [mail()]);
+    let source = RunDir::new(previous_release("run/source"));
+    let target = RunDir::new(previous_release("run/target"));
+    for host in [&source, &target] {
+        assert_round_trip::<InstalledVm>(&host.vm(&mail()));
+        assert_round_trip::<RunRecord>(&host.vm_run(&mail()).run());
+        assert_round_trip::<relay::OrdersFile>(&host.relay_orders());
+        assert_round_trip::<migration::MigrationStatus>(&host.migration_status(&mail()));
     }
+    assert_round_trip::<relay::ReplicationStatus>(&source.relay_status(&mail()));
+    assert_round_trip::<migration::MigrationHold>(&target.vm_hold(&mail()));
+    assert_eq!(source.relay_primaries(), [mail()]);
 }
 
 /// An unreadable list counts as empty, which would hide a gap from `blixard doctor`.
 #[test]
 fn the_released_files_of_confinement_keep_their_paths_and_fields() {
-    for release in releases_since(11) {
-        let host = RunDir::new(release.join("run/network"));
-        for instance in ["router-0", "shop-0"].map(|name| name.parse().unwrap()) {
-            assert_round_trip::<Vec<Gap>>(&host.vm_gaps(&instance));
-            assert!(!gaps_of(&host, &instance).contains(&Gap::OlderRelease), "{instance}");
-        }
+    let host = RunDir::new(previous_release("run/network"));
+    for instance in ["router-0", "shop-0"].map(|name| name.parse().unwrap()) {
+        assert_round_trip::<Vec<Gap>>(&host.vm_gaps(&instance));
     }
 }
 
@@ -183,7 +183,6 @@ fn the_released_files_of_confinement_keep_their_paths_and_fields() {
 #[test]
 fn the_gaps_of_level_11_keep_their_names() {
     let gaps = json!([
-        "older-release",
         { "files": "why" },
         "processes",
         "signals",
@@ -216,9 +215,7 @@ fn the_data_directories_of_a_runner_of_level_11_are_read() {
 
 #[test]
 fn the_disk_io_of_a_released_guest_monitor_is_read() {
-    for release in releases_since(8) {
-        assert_round_trip::<IoRecord>(&RunDir::new(release.join("run/source")).vm_disk_io(&mail()));
-    }
+    assert_round_trip::<IoRecord>(&RunDir::new(previous_release("run/source")).vm_disk_io(&mail()));
 }
 
 #[test]
@@ -228,22 +225,18 @@ fn the_released_files_of_networks_services_and_firewalls_keep_their_paths_and_fi
         assert_round_trip::<network::Directory>(&files.network_directory());
         assert_round_trip::<exchange::NetworkStatus>(&files.network_status());
     };
-    for release in releases_since(9) {
-        assert_network_files(release.join("run/network"));
-        assert_network_files(release.join("run/holder"));
-        let host = RunDir::new(release.join("run/network"));
-        for instance in ["router-0", "shop-0"] {
-            assert_round_trip::<InstalledVm>(&host.vm(&instance.parse().unwrap()));
-        }
+    assert_network_files(previous_release("run/network"));
+    assert_network_files(previous_release("run/holder"));
+    let host = RunDir::new(previous_release("run/network"));
+    for instance in ["router-0", "shop-0"] {
+        assert_round_trip::<InstalledVm>(&host.vm(&instance.parse().unwrap()));
     }
-    for release in releases_since(10) {
-        assert_network_files(release.join("run/provider"));
-    }
+    assert_network_files(previous_release("run/provider"));
 }
 
 /// No recorded host has these faults.
 #[test]
-fn the_network_faults_of_level_10_keep_their_fields() {
+fn the_network_faults_of_level_11_keep_their_fields() {
     let status = json!({
         "dns_error": "why",
         "failed_probes": ["10.80.0.2:80"],
@@ -256,20 +249,16 @@ fn the_network_faults_of_level_10_keep_their_fields() {
 #[test]
 fn the_released_files_of_a_guest_from_a_disk_image_keep_their_paths_and_fields() {
     let seeded: InstanceId = "seeded-0".parse().unwrap();
-    for release in releases_since(9) {
-        let host = RunDir::new(release.join("run/image"));
-        assert_round_trip::<InstalledVm>(&host.vm(&seeded));
-        assert_round_trip::<InstancePhase>(&host.vm_readiness(&seeded));
-        assert_round_trip::<Vec<ImageFault>>(&host.vm_image_faults(&seeded));
-    }
+    let host = RunDir::new(previous_release("run/image"));
+    assert_round_trip::<InstalledVm>(&host.vm(&seeded));
+    assert_round_trip::<InstancePhase>(&host.vm_readiness(&seeded));
+    assert_round_trip::<Vec<ImageFault>>(&host.vm_image_faults(&seeded));
 }
 
 /// A job outlives a switch, and then starts a sandbox of another release.
 #[test]
 fn the_released_messages_of_a_test_copy_keep_their_fields() {
-    let copies = releases_since(10).map(|release| release.join("trial"));
-    let boot_tests = releases_since(11).map(|release| release.join("boot-test"));
-    for messages in copies.chain(boot_tests) {
+    for messages in ["trial", "boot-test"].map(previous_release) {
         assert_round_trip::<Plan>(&messages.join("plan.json"));
         for line in fs::read_to_string(messages.join("reports.jsonl")).unwrap().lines() {
             assert_keeps_fields::<Report>(&serde_json::from_str(line).unwrap(), "a recorded report");
@@ -313,7 +302,7 @@ fn the_messages_of_a_rehearsal_of_level_11_keep_their_fields() {
 }
 
 #[tokio::test]
-async fn the_agent_attaches_to_a_sandbox_of_level_10() {
+async fn the_agent_attaches_to_a_sandbox_of_level_11() {
     let directory = tempfile::tempdir().unwrap();
     let run_dir = RunDir::new(directory.path());
     let name = "db-0.0a1b".parse().unwrap();

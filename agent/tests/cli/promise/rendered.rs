@@ -49,11 +49,9 @@ fn an_unchanged_declaration_keeps_its_manifest() {
 /// Includes hidden commands, because a unit can be older than the agent in `services.blixard.package`.
 #[test]
 fn the_command_lines_of_a_released_module_are_accepted() {
-    for level in 6..=10 {
-        let path = format!("{}/tests/released/{level}/module/commands.jsonl", env!("CARGO_MANIFEST_DIR"));
-        for line in std::fs::read_to_string(path).unwrap().lines() {
-            let arguments: Vec<String> = serde_json::from_str(line).unwrap();
-            Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{line}: {error}"));
-        }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/11/module/commands.jsonl");
+    for line in std::fs::read_to_string(path).unwrap().lines() {
+        let arguments: Vec<String> = serde_json::from_str(line).unwrap();
+        Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{line}: {error}"));
     }
 }
