@@ -19,7 +19,7 @@ mod lock;
 mod process;
 pub mod settings;
 
-use client::{Client, NO_LOCK};
+use client::{Client, NO_LOCK, WAIT_FOR_LOCK};
 use error::ResticError;
 use listing::{Group, Snapshot, instance_tags};
 use process::{Process, Stream};
@@ -190,8 +190,7 @@ impl Store for Repository<'_> {
             let file_name = format!("--stdin-filename={image}");
             let mut arguments: Vec<_> = self.client.settings.extra_backup_args.iter().map(String::as_str).collect();
             // `--force` skips the search for a parent snapshot, which is of no use for a stream.
-            arguments.extend(["--stdin", "--quiet", "--force", &file_name, &host, &tags]);
-            arguments.extend(Client::lock_wait_option());
+            arguments.extend(["--stdin", "--quiet", "--force", WAIT_FOR_LOCK, &file_name, &host, &tags]);
             let mut restic = self.client.spawn("backup", &arguments, Stream::Input, progress)?;
 
             let sent = send(&mut *capture.disk(image)?, &mut restic, progress);

@@ -6,12 +6,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::process::Command;
-use std::sync::LazyLock;
 
 use blixard_model::types::{ClusterId, NodeName};
-use blixard_sys::program::run_tool;
 use serde::de::DeserializeOwned;
-use time::OffsetDateTime;
 
 use super::error::ResticError;
 use super::listing::Snapshot;
@@ -23,10 +20,8 @@ use crate::volumes::progress::Progress;
 
 /// Reading must work in a repository that is full or read-only, or that a dead host has locked.
 pub(super) const NO_LOCK: &str = "--no-lock";
-
-/// The major and minor version of restic.
-static VERSION: LazyLock<Option<(u32, u32)>> =
-    LazyLock::new(|| parse_version(&run_tool(Command::new("restic").arg("version"), "").ok()?));
+/// Makes a backup wait for a lock that was taken after the repository was opened.
+pub(super) const WAIT_FOR_LOCK: &str = "--retry-lock=30m";
 
 #[derive(Clone, Copy)]
 pub struct Client<'a> {
@@ -133,8 +128,7 @@ impl Client<'_> {
         }
         let host = format!("--host={}", self.node);
         let tags = format!("--tag=blixard,cluster={}", self.cluster);
-        let mut arguments = vec!["--stdin", "--stdin-filename=namesake", "--quiet", "--force", &host, &tags];
-        arguments.extend(Self::lock_wait_option());
+        let arguments = ["--stdin", "--stdin-filename=namesake", "--quiet", "--force", WAIT_FOR_LOCK, &host, &tags];
         let mut restic = self.spawn("backup", &arguments, Stream::Input, progress)?;
         match writeln!(restic, "{} of cluster {} uses this repository.", self.node, self.cluster) {
             Ok(()) => restic.wait(),
@@ -163,17 +157,12 @@ impl Client<'_> {
     /// Returns whether `restic unlock` must wait until a lock has expired. It skips the locks that cannot be read.
     fn has_lock_with_reused_pid(&self, progress: &Progress) -> Result<bool, OperationError> {
         let mut locks = self.ids("locks", progress)?.into_iter().filter_map(|id| self.read_lock(&id, progress));
-        Ok(locks.any(|lock| lock.endangers_process(OffsetDateTime::now_utc())))
+        Ok(locks.any(|lock| lock.endangers_process(jiff::Timestamp::now())))
     }
 
     fn read_lock(&self, id: &str, progress: &Progress) -> Option<Lock> {
         let printed = self.run("cat", &["lock", id, NO_LOCK], progress).ok()?;
         Some(serde_json::from_slice(&printed).unwrap_or_default())
-    }
-
-    /// Returns the option with which a backup waits for a lock that was taken after the repository was opened.
-    pub(super) fn lock_wait_option() -> Option<&'static str> {
-        (*VERSION >= Some((0, 16))).then_some("--retry-lock=30m")
     }
 
     /// Returns the names of the repository's files of one kind.
@@ -206,8 +195,7 @@ impl Client<'_> {
         progress: &'p Progress,
     ) -> Result<Process<'p>, ResticError> {
         // By default, restic waits silently for five minutes if a server accepts a request and never responds.
-        let timeout = (*VERSION >= Some((0, 18))).then_some("--stuck-request-timeout=30s");
-        let arguments: Vec<_> = timeout.into_iter().chain(arguments.iter().copied()).collect();
+        let arguments = [&["--stuck-request-timeout=30s"], arguments].concat();
         self.spawn(command, &arguments, Stream::Output, progress).map(Process::limit_retries)
     }
 
@@ -242,21 +230,4 @@ fn lock_directory(path: &Path) -> io::Result<File> {
     // Some network file systems have no locks.
     _ = file.lock();
     Ok(file)
-}
-
-/// Parses the major and minor version from the output of `restic version`.
-fn parse_version(output: &str) -> Option<(u32, u32)> {
-    let mut numbers = output.split(' ').nth(1)?.split('.').map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_version_is_found_in_restics_output() {
-        assert_eq!(parse_version("restic 0.18.1 compiled with go1.25 on linux/amd64"), Some((0, 18)));
-        assert_eq!(parse_version(""), None);
-    }
 }
