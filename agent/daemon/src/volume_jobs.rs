@@ -89,9 +89,6 @@ pub struct JobRecord {
     /// The boot clock at the job's creation, which orders jobs.
     #[prost(uint64, tag = "2")]
     pub created_ns: u64,
-    /// Whether a job of release 0.2.0 has paused the guest as an operator would. Its cleanup must resume the guest.
-    #[prost(bool, tag = "3")]
-    pub has_paused_guest: bool,
     /// The inode of the staged volume directory, which shows whether it has replaced the instance's.
     #[prost(uint64, tag = "4")]
     pub staged_inode: u64,
@@ -239,7 +236,7 @@ impl JobDir {
     }
 
     pub fn stop_request(&self, id: &JobId) -> Option<StopRequest> {
-        // Release 0.3.0 writes an empty file.
+        // A request that cannot be parsed must still stop the job.
         Some(serde_json::from_slice(&fs::read(self.path(id, "cancel")).ok()?).unwrap_or(StopRequest::Cancel))
     }
 

@@ -164,7 +164,7 @@ impl HealthChecks {
         }
     }
 
-    /// Returns the phase in which a guest last executed. One without a record was paused under a released agent.
+    /// Returns the phase in which a guest last executed.
     fn last_phase(&self, id: &InstanceId, health: Health) -> InstancePhase {
         let recorded = || run_dir::read(&(self.find)(id).readiness).ok().flatten();
         match health {
@@ -462,7 +462,7 @@ mod tests {
             checks.set_targets([(id.clone(), (target.clone(), health))].into());
             checks
         };
-        assert!(!agent(Health::WaitingForDisk).unready()[&id].was_ready, "a released agent leaves no record");
+        assert!(!agent(Health::WaitingForDisk).unready()[&id].was_ready, "there is no record");
         for health in [Health::Ready, Health::Unready, Health::Starting] {
             assert_eq!(agent(health).unready(), agent(Health::Paused).unready(), "{health:?}");
         }

@@ -53,7 +53,7 @@ pub struct ReplicationStatus {
     pub is_unclean: bool,
     /// Whether [`CopyReport::Reopen`] would do instead of the `report`, which then is one that every agent can parse.
     pub may_reopen: bool,
-    /// Whether the relay knows [`successor`](blixard_model::replication::PrimaryOrder::successor).
+    /// Always true. Without it, an agent of release 0.5.0 takes the relay for an older one.
     pub serves_successors: bool,
 }
 
@@ -76,7 +76,7 @@ pub enum Request {
     /// Compares the instance's volumes with their copy. Closing the connection cancels the comparison.
     Verify(InstanceId),
     /// From a launcher that can start QEMU paused. [`Response::StartPaused`] promises that the relay resumes the guest,
-    /// and [`Response::Done`] is as for `Diverge`. A relay of release 0.1.0 closes the connection.
+    /// and [`Response::Done`] is as for `Diverge`.
     Start(InstanceId),
     /// Responds once the note of the instance's volumes precedes all further writes on their way to the standby. A relay
     /// of release 0.5.0 closes the connection.

@@ -6,14 +6,14 @@
 mod instance_files;
 mod run_file;
 
-use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use blixard_model::runner_history::{DataPlace, RunnerChoice};
 use blixard_model::types::{BootTime, Generation, InstanceId, StorePath, TaskId};
 use blixard_model::unit::{TaskUnit, VmUnit};
+use blixard_sys::atomic_file::{self, Readers};
 use blixard_sys::{if_exists, ignore_missing};
 pub(crate) use instance_files::Lifetime;
 pub use run_file::{Raw, RunFile};
@@ -195,8 +195,7 @@ pub struct RunRecord {
     pub pid: u32,
     /// The number of earlier runs of this runner. systemd's `NRestarts` differs: it also counts refused starts.
     pub restarts: u32,
-    /// False if the launcher is of a release that did not confine its runner.
-    #[serde(default)]
+    /// Always true. Without it, release 0.5.0 and `modules/host/switch-check.sh` take the launcher for an older one.
     pub is_confined: bool,
 }
 
@@ -248,11 +247,7 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     let attempt = || -> io::Result<()> {
         let dir = path.parent().unwrap_or(Path::new("/"));
         fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-        let mut tmp = path.as_os_str().to_owned();
-        tmp.push(".tmp");
-        let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&tmp)?;
-        file.write_all(bytes)?;
-        fs::rename(&tmp, path)
+        atomic_file::replace(path, bytes, Readers::Owner)
     };
     attempt().map_err(|source| FileError::Write { path: path.to_owned(), source })
 }
@@ -286,22 +281,8 @@ mod tests {
         assert_eq!(owner::<TaskId>("task-7.exit.json"), Some(TaskId(7)));
     }
 
-    /// An agent that cannot decode these files would have to restart the VM, which an upgrade must not do.
     #[test]
-    fn files_of_the_first_release_still_decode() {
-        let json = r#"{"unit":{"instance":"web-0","generation":3,
-            "runner":"/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web-0","restart":"always","failover":"automatic",
-            "notifies":false,"cpus":1,
-            "memory_max_mib":224},"account":{"user":"blixard-vm","group":"kvm"},"bridge":"br0",
-            "work_dir":"/var/lib/blixard/vms/web-0"}"#;
-        let installed: InstalledVm = serde_json::from_str(json).unwrap();
-        assert_eq!(installed.unit.generation, Generation(3));
-        let exit: ExitRecord = serde_json::from_str(r#"{"generation":3,"exit":{"exited":1}}"#).unwrap();
-        assert_eq!(exit.exit, Exit::Exited(1));
-    }
-
-    #[test]
-    fn an_exit_with_a_cause_is_readable_by_an_older_launcher() {
+    fn an_exit_with_a_cause_keeps_its_released_form() {
         let record = ExitRecord { generation: Generation(3), exit: Exit::Cause(ExitCause::KernelPanic) };
         let json = serde_json::to_string(&record).unwrap();
         assert_eq!(json, r#"{"generation":3,"exit":{"exited":1},"cause":"kernel-panic"}"#);

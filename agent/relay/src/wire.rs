@@ -27,7 +27,7 @@ pub type Lineage = [u8; 16];
 /// Returns the name of the state in which a connection leaves the copy, from the new lineage in its [`Hello`].
 ///
 /// A lineage outlasts writes, so it does not reveal that a host was rolled back. This name is valid only until the next
-/// connection. A relay of release 0.3.0 takes it for an unknown lineage.
+/// connection.
 pub fn closed_lineage(attempt: Attempt, offered: Lineage) -> Lineage {
     let hash = blake3::Hasher::new().update(&attempt.0.to_le_bytes()).update(&offered).finalize();
     *hash.as_bytes().first_chunk().expect("a hash is longer than a lineage")
@@ -132,7 +132,7 @@ pub enum Content {
     Unknown,
 }
 
-/// The first part of a response's payload. A relay of release 0.1.0 sends none, and ignores it.
+/// The first part of a response's payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Durability {
     /// With [`Content::Unknown`]: the copy had the lineage that the primary knows, until it lost its unsynced writes.
@@ -158,7 +158,7 @@ impl Position {
     }
 }
 
-/// Shows which writes a copy has. It follows the [`Durability`]; a relay of release 0.4.0 sends none, and ignores it.
+/// Shows which writes a copy has. It follows the [`Durability`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Proof {
     /// The copy has every write that the standby has reported as synced, up to this position.

@@ -129,11 +129,6 @@ impl Cluster {
         self.call(async |api| obstacle_to_new_volumes(api, id, own).await.map(Response::new))
     }
 
-    pub fn resume(&self, id: &InstanceId) -> Result<(), CallError> {
-        let request = proto::SetInstancePausedRequest { instance: id.to_string(), paused: false };
-        self.call_until_answered(&async |api| api.set_instance_paused(request.clone()).await).map(drop)
-    }
-
     pub fn start(&self, id: &InstanceId) -> Result<(), CallError> {
         let request = proto::SetVmRunningRequest { name: id.vm.to_string(), running: true };
         self.call(async |api| api.set_vm_running(request).await).map(drop)
@@ -236,9 +231,6 @@ pub async fn obstacle_to_new_volumes(
     }
     let request = proto::StatusRequest { freshness: Freshness::Linearizable.into() };
     let status = client.status(request).await?.into_inner();
-    if status.cluster.is_some_and(|cluster| cluster.feature_level < 2) {
-        return Ok(Some(ImportError::FeatureLevelTooLow));
-    }
     let placed = status.instances.into_iter().find(|shown| shown.name == name && !shown.node.is_empty());
     Ok(placed.map(|placed| ImportError::Taken { instance: name, node: placed.node }))
 }

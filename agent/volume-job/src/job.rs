@@ -22,7 +22,6 @@ use blixard_host::account::{AccountError, AccountIds, KVM_GROUP};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::Operation;
-use blixard_host::fence::wait_while_suspended;
 use blixard_host::hypervisor::holds::backup::BackupHold;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::lock::VolumeLock;
@@ -154,13 +153,6 @@ impl Job {
         if !self.spec.operation().is_some_and(operations::needs_lock) {
             return Err(JobError::Killed);
         }
-
-        let has_paused = self.recorder.record().has_paused_guest;
-        if has_paused && self.state() != RunState::Stopped {
-            wait_while_suspended(&self.instance);
-            self.cluster.resume(&self.instance)?;
-        }
-        self.recorder.update(|record| record.has_paused_guest = false)?;
 
         let _lock = self.wait_for_lock(Duration::MAX)?;
         if self.progress.report().step == Step::Restarting {

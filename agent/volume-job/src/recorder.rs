@@ -53,10 +53,7 @@ impl Recorder {
         let result = explain_cancellation(result, self.stop_request());
         let mut record = self.record();
         record_result(&mut record, result);
-        // A record that still says "running" makes the agent start a cleanup, which resumes the guest.
-        if !record.has_paused_guest {
-            self.lock.write(&record).map_err(RecordError)?;
-        }
+        self.lock.write(&record).map_err(RecordError)?;
         Ok(record.job.clone())
     }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
-use blixard_core::state::STORAGE_IDS_SINCE;
 use blixard_host::files::probe::Condition;
 use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::inventory;
@@ -16,12 +15,10 @@ use blixard_host::run_dir::RunDir;
 use blixard_host::shared_storage::monitor;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
-use blixard_model::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory};
-use blixard_model::fence::SUSPENSION_SINCE;
+use blixard_model::command::{Command, NodeInfo, RunnerInventory};
 use blixard_model::migration::HostCpu;
 use blixard_model::network::Directory;
-use blixard_model::types::{Hash, Level, Need, Resources, SecretIds};
-use blixard_model::{migration, replication};
+use blixard_model::types::{Hash, Need, Resources, SecretIds};
 use blixard_proto::api::{Problem, ProviderRoute};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -46,8 +43,6 @@ use crate::{host_report, network, reconciler, usage};
 
 /// Interval between checks of whether this host meets the needs of VMs, and of a witness for other hosts' fences.
 const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The feature level from which a fence resets its host for unsynced writes to shared storage.
-const FENCE_RESETS_SINCE: Level = Level(7);
 /// How often the agent checks whether the host's addresses or the condition of its disk have changed.
 const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,7 +59,6 @@ pub fn start_reconciler<U: Units, F>(
 
     let offered = detect_offer(config)?;
     let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
-    api.set_boot(boot);
     let cpu = inventory::cpu();
 
     let monitors = Monitors::start(host, handle, &units, &lease, offered.resources, tasks);
@@ -250,57 +244,43 @@ impl Registrar {
     /// Builds the registration from the host's state at the time of the call.
     fn command(&self) -> Command {
         let lease = self.sources.held.borrow().clone();
-        let level = self.handle.registered_level();
 
-        let mut info = self.describe_host(&lease, level);
-        if level >= blixard_model::network::SINCE {
-            self.add_networks(&mut info);
-        }
+        let mut info = self.describe_host(&lease);
+        self.add_networks(&mut info);
         self.withhold_witness_fence(&mut info);
-        self.withhold_unusable_resources(&mut info, level);
+        self.withhold_unusable_resources(&mut info);
 
         Command::RegisterNode {
             node: self.handle.node(),
             address: self.config.advertised().address,
-            understands: level,
+            understands: self.handle.registered_level(),
             role: self.config.role(),
-            info: self.config.resources.overcommit().apply(level, info),
+            info: self.config.resources.overcommit().apply(info),
             secrets: self.secrets,
             boot: self.boot,
         }
     }
 
-    /// Returns what this host offers, with those of its current facts that a cluster at `level` knows.
-    fn describe_host(&self, lease: &HeldLease, level: Level) -> NodeInfo {
+    /// Returns what this host offers, with its current facts.
+    fn describe_host(&self, lease: &HeldLease) -> NodeInfo {
         let Self { handle, config, run_dir, sources, .. } = self;
 
-        let can_reset = config.fence.watchdog.is_some() && lease.fence >= FENCE_RESETS_SINCE;
+        let can_reset = config.fence.watchdog.is_some();
         let mut capabilities = file_access::met(handle, &sources.readable.borrow(), run_dir, can_reset);
         let storage_ids = identify_storage(handle, run_dir, &mut capabilities);
-        let port_faults = sources.ports.borrow().faults.values().cloned().collect();
-        let mut info = NodeInfo {
+        NodeInfo {
             no_fence: lease.no_fence.clone(),
-            fence: NodeInfo::fence_at(level, lease.fence),
+            fence: lease.fence,
             capabilities,
             storage_ids,
-            port_faults: NodeInfo::port_faults_at(level, port_faults),
-            addresses: NodeInfo::addresses_at(level, host_addresses::read(run_dir)),
+            port_faults: sources.ports.borrow().faults.values().cloned().collect(),
+            addresses: host_addresses::read(run_dir),
+            relay: Some(config.relay_address()),
+            cpu: self.cpu.clone(),
+            suspension: lease.policy,
+            runners: sources.runners.borrow().clone().map(Box::new),
             ..self.offered.clone()
-        };
-
-        if level >= replication::SINCE {
-            info.relay = Some(config.relay_address());
         }
-        if level >= migration::SINCE {
-            info.cpu.clone_from(&self.cpu);
-        }
-        if level >= SUSPENSION_SINCE {
-            info.suspension = lease.policy;
-        }
-        if level >= INVENTORY_SINCE {
-            info.runners = sources.runners.borrow().clone().map(Box::new);
-        }
-        info
     }
 
     /// Adds the state of this host's private networks, services, firewalls and uplinks.
@@ -325,7 +305,7 @@ impl Registrar {
     }
 
     /// Removes the huge pages that no VM can use and the space of a failed or volatile disk, and marks a full disk.
-    fn withhold_unusable_resources(&self, info: &mut NodeInfo, level: Level) {
+    fn withhold_unusable_resources(&self, info: &mut NodeInfo) {
         let is_memory_detected = self.config.resources.memory_mib.is_none();
         if is_memory_detected {
             info.resources.memory_mib = info.resources.memory_mib.saturating_sub(*self.sources.withheld_mib.borrow());
@@ -335,7 +315,7 @@ impl Registrar {
         if disk.is_failed() || !self.sources.in_memory.borrow().is_empty() {
             info.resources.disk_mib = 0;
         }
-        info.is_disk_full = disk == Condition::Full && level >= INVENTORY_SINCE;
+        info.is_disk_full = disk == Condition::Full;
     }
 
     /// Waits until this host has changed and must register again. Returns false if the node has stopped.
@@ -412,9 +392,6 @@ async fn wait_for_other_needs(handle: &Handle, known: &BTreeSet<Need>) {
 /// Returns the identities of the shared storage among the needs `met`, and removes the mounts that have a wrong one.
 fn identify_storage(own: &Handle, run_dir: &RunDir, met: &mut BTreeSet<Need>) -> BTreeMap<String, Hash> {
     let mut found = BTreeMap::new();
-    if own.registered_level() < STORAGE_IDS_SINCE {
-        return found;
-    }
     let expected = own.read(|state, _| state.storage_ids().clone()).unwrap_or_default();
     met.retain(|need| {
         let Need::Mount(path) = need else { return true };

@@ -14,7 +14,7 @@ use blixard_host::fence::FenceClientError;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::call_fence;
 use blixard_model::command::Command;
-use blixard_model::fence::{self, FenceRequest, FenceStatus, SUSPENSION_SINCE, Stage, Suspension, SuspensionPolicy};
+use blixard_model::fence::{self, FenceRequest, FenceStatus, Stage, Suspension, SuspensionPolicy};
 use blixard_model::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
 use blixard_sys::boot_time;
 use tokio::sync::watch;
@@ -82,8 +82,8 @@ impl LeaseRenewer {
         let mut known = HeldLease {
             no_fence: None,
             epoch: None,
-            fence: level(&run_dir).await.unwrap_or(Level::OLDEST),
-            policy: suspension::policy(limit_seconds, &RunDir::new(&run_dir)),
+            fence: level(&run_dir).await.unwrap_or_default(),
+            policy: suspension::policy(limit_seconds),
             suspension: None,
             is_idle: false,
         };
@@ -195,21 +195,18 @@ impl LeaseRenewer {
                 // The fence may have just started, possibly from a different release.
                 held.fence = level(&self.run_dir).await?;
             }
-            if held.fence >= SUSPENSION_SINCE {
-                held.policy = suspension::policy(self.limit_seconds, &RunDir::new(&self.run_dir));
-                held.suspension = last_suspension(&self.run_dir).await?;
-            }
+            held.policy = suspension::policy(self.limit_seconds);
+            held.suspension = last_suspension(&self.run_dir).await?;
         }
         self.held.send_if_modified(|before| std::mem::replace(before, held.clone()) != held);
         status
     }
 
-    /// Lets the fence suspend, once no agent of an earlier release can take this one's place.
+    /// Tells the fence for how long it may suspend instances in this epoch.
     async fn limit_suspension(&mut self, epoch: NodeEpoch) -> Result<(), StepError> {
-        let cluster = self.handle.read(|state, _| state.level()).ok().flatten();
-        let HeldLease { fence, policy, .. } = *self.held.borrow();
+        let policy = self.held.borrow().policy;
         let request = FenceRequest::LimitSuspension { epoch, seconds: policy.limit_seconds() };
-        if cluster.min(Some(fence)) >= Some(SUSPENSION_SINCE) && self.sent_limit.as_ref() != Some(&request) {
+        if self.sent_limit.as_ref() != Some(&request) {
             // A refusal must not prevent the renewal.
             call_fence(&self.run_dir, request.clone()).await.map_err(StepError::FenceRequest)?;
             self.sent_limit = Some(request);
@@ -300,7 +297,7 @@ pub(crate) async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
 pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
     match call_fence(run_dir, FenceRequest::Level).await.map_err(StepError::FenceRequest)? {
         fence::FenceReply::Level(level) => Ok(level),
-        _ => Ok(Level::OLDEST),
+        _ => Ok(Level::default()),
     }
 }
 

@@ -13,7 +13,7 @@ use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::volumes::VolumeDir;
 use blixard_model::command::Command;
 use blixard_model::migration::{self, Step};
-use blixard_model::replication::{self, CONTINUITY_SINCE, CopyReport, Order};
+use blixard_model::replication::{self, CopyReport, Order};
 use blixard_model::types::{Attempt, Hash, InstanceId};
 use blixard_sys::{boot_time, error_chain};
 use futures_util::future::join_all;
@@ -173,10 +173,9 @@ impl RelayLink {
     /// Proposes the relay's reports on the ordered attempts. Returns whether there were any.
     async fn report(&self, file: Option<&OrdersFile>) -> bool {
         let Some(file) = file else { return false };
-        let has_continuity = self.handle.read(|state, _| state.level() >= Some(CONTINUITY_SINCE)).unwrap_or_default();
 
-        let mut reports = self.migration_reports(file, has_continuity);
-        reports.extend(self.copy_reports(file, has_continuity));
+        let mut reports = self.migration_reports(file);
+        reports.extend(self.copy_reports(file));
 
         let results = join_all(reports.into_iter().map(|report| self.handle.propose(report))).await;
         if let Some(Err(error)) = results.iter().find(|result| result.is_err()) {
@@ -186,7 +185,7 @@ impl RelayLink {
     }
 
     /// Returns the relay's reports on migrations that the cluster is waiting for.
-    fn migration_reports(&self, file: &OrdersFile, has_continuity: bool) -> Vec<Command> {
+    fn migration_reports(&self, file: &OrdersFile) -> Vec<Command> {
         if file.migrations.is_empty() {
             return Vec::new();
         }
@@ -195,7 +194,7 @@ impl RelayLink {
         for (instance, status) in blixard_host::migration::statuses(&self.run_dir) {
             let Some(order) = file.migrations.get(&instance) else { continue };
             let Some((attempt, mut report)) = status.report else { continue };
-            if report == migration::Report::Received && status.is_mirrored && has_continuity {
+            if report == migration::Report::Received && status.is_mirrored {
                 report = migration::Report::ReceivedMirrored;
             }
             if order.awaits(attempt, &report) {
@@ -206,7 +205,7 @@ impl RelayLink {
     }
 
     /// Returns the relay's reports on standby copies that the cluster has not recorded yet.
-    fn copy_reports(&self, file: &OrdersFile, has_continuity: bool) -> Vec<Command> {
+    fn copy_reports(&self, file: &OrdersFile) -> Vec<Command> {
         if file.orders.is_empty() {
             return Vec::new();
         }
@@ -214,7 +213,7 @@ impl RelayLink {
         let mut reports = Vec::new();
         for (instance, status) in relay::statuses(&self.run_dir) {
             let Some(order) = file.orders.get(&instance) else { continue };
-            let Some((attempt, report)) = copy_report(order, status, has_continuity) else { continue };
+            let Some((attempt, report)) = copy_report(status) else { continue };
             // The handover of a migration includes the seal, and would have to wait for a separate report of it.
             let is_implied = report == CopyReport::Sealed && file.migrations.contains_key(&instance);
             if is_news(order, attempt, &report) && !is_implied {
@@ -225,17 +224,11 @@ impl RelayLink {
     }
 }
 
-/// Returns what the relay's status means for the cluster, which may be newer than the relay, or below its feature level.
-fn copy_report(order: &Order, status: ReplicationStatus, has_continuity: bool) -> Option<(Attempt, CopyReport)> {
-    match (order, status.report) {
-        // The successor gets its copy only once the previous standby is dropped.
-        (Order::Primary(order), _) if order.successor.is_some() && !status.serves_successors => {
-            Some((order.attempt, CopyReport::Invalidate))
-        }
-        (_, Some((attempt, CopyReport::Invalidate))) if status.may_reopen && has_continuity => {
-            Some((attempt, CopyReport::Reopen))
-        }
-        (_, report) => report,
+/// Returns what the relay's status means for the cluster, which may be newer than the relay.
+fn copy_report(status: ReplicationStatus) -> Option<(Attempt, CopyReport)> {
+    match status.report {
+        Some((attempt, CopyReport::Invalidate)) if status.may_reopen => Some((attempt, CopyReport::Reopen)),
+        report => report,
     }
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use blixard_cluster::server::{Handle, now};
 use blixard_core::state::State;
+use blixard_host::fence;
 use blixard_host::run_dir::{self, RunDir};
-use blixard_host::{fence, relay};
 use blixard_model::command::Command;
 use blixard_model::fence::{Suspension, SuspensionPolicy};
 use blixard_model::types::BootTime;
@@ -20,14 +20,11 @@ use crate::api::handlers::host_reports::MAX_ENTRIES;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns this host's policy. `limit_seconds` is from its configuration.
-pub(super) fn policy(limit_seconds: u32, run_dir: &RunDir) -> SuspensionPolicy {
+pub(super) fn policy(limit_seconds: u32) -> SuspensionPolicy {
     if limit_seconds == 0 {
         SuspensionPolicy::Disabled
     } else if !fence::can_freeze_kvm() && std::path::Path::new("/dev/kvm").exists() {
         SuspensionPolicy::OldKernel
-    } else if relay::statuses(run_dir).values().any(|status| !status.serves_successors) {
-        // That field is as old as suspensions. Such a relay outlives its fence only if the fence has crashed.
-        SuspensionPolicy::OldRelay
     } else {
         SuspensionPolicy::UpTo { seconds: limit_seconds }
     }

@@ -8,15 +8,13 @@ use blixard_model::types::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use crate::fence::processes_of;
-use crate::run_dir::{self, FileError, RunDir, RunRecord};
+use crate::run_dir::{self, FileError, RunDir};
 use crate::runner::Runner;
 use crate::runner::host_paths::UnknownPaths;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
 pub enum Gap {
-    #[error("the hypervisor can reach other VMs, because a release without confinement has started it")]
-    OlderRelease,
     #[error("the hypervisor can open the files of other VMs, because the host denies it a root directory: {0}")]
     Files(String),
     #[error("the hypervisor can reach the processes and files of other VMs, because the host lacks or denies Landlock")]
@@ -44,7 +42,7 @@ pub enum Gap {
 impl Gap {
     pub const fn remedy(&self) -> &'static str {
         match self {
-            Self::OlderRelease | Self::Unresponsive | Self::UserNetworking => "restart the VM, or migrate it live",
+            Self::Unresponsive | Self::UserNetworking => "restart the VM, or migrate it live",
             Self::Files(_) => {
                 "allow mounts and CAP_SYS_ADMIN in the VM's unit, and in the host's container if it has one; then restart \
                  the VM"
@@ -85,10 +83,7 @@ impl GapRecord {
 
 /// Returns the gaps of an instance's last run. One that is still starting has none yet.
 pub fn gaps_of(run_dir: &RunDir, instance: &InstanceId) -> Vec<Gap> {
-    match run_dir::read::<RunRecord>(&run_dir.vm_run(instance).run()) {
-        Ok(Some(run)) if run.pid != 0 && !run.is_confined => vec![Gap::OlderRelease],
-        _ => run_dir.vm_gaps(instance).read().ok().flatten().unwrap_or_default(),
-    }
+    run_dir.vm_gaps(instance).read().ok().flatten().unwrap_or_default()
 }
 
 /// Returns the running instances that have each gap.

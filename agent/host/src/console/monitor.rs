@@ -4,10 +4,12 @@
 //! boots a guest again in the same process after a reboot or panic, which would bypass restart policies and backoff.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use blixard_model::types::ExitCause;
+use procfs::process::Stat;
+use procfs::{FromRead as _, ProcessCGroups};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +60,7 @@ struct ResetDetector {
 }
 
 impl GuestMonitor {
-    /// Returns `None` for a run that the launcher of an older release started.
+    /// Returns `None` if the launcher has not recorded the run.
     pub fn open(unit: &str, files: RunFiles, now: Instant) -> Option<Self> {
         let run = run_dir::read::<RunRecord>(&files.run()).ok()??;
         let runner = Runner::new(&run.runner);
@@ -137,8 +139,8 @@ impl GuestMonitor {
             return self.record(ObservedExit { cause, killed: false });
         };
         // The PID may have been reused.
-        let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
-        let killed = groups.lines().any(|group| Path::new(group).iter().any(|name| name == &*self.unit));
+        let groups = ProcessCGroups::from_file(format!("/proc/{}/cgroup", self.pid));
+        let killed = groups.into_iter().flatten().any(|group| group.pathname.split('/').any(|name| name == self.unit));
         self.record(ObservedExit { cause, killed });
         if killed && let Err(error) = pidfd_send_signal(&process, Signal::KILL) {
             eprintln!("blixard consoles: cannot kill {} after its guest stopped ({cause}): {error}", self.unit);
@@ -185,8 +187,7 @@ fn awaits_shares(pid: u32, cause: ExitCause) -> bool {
 /// Returns whether all threads wait for an event. One that frees memory or syncs a disk does not.
 fn is_idle(pid: u32) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
-    let mut statuses = threads.flatten().map(|thread| fs::read_to_string(thread.path().join("status")));
-    statuses.all(|status| status.is_ok_and(|text| text.contains("\nState:\tS")))
+    threads.flatten().all(|thread| Stat::from_file(thread.path().join("stat")).is_ok_and(|stat| stat.state == 'S'))
 }
 
 /// A killed process keeps its console open while the kernel frees its memory, but has no command line by then.
@@ -196,6 +197,7 @@ fn is_alive(pid: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
     use std::process::{Command, Stdio};
     use std::sync::{Mutex, mpsc};
     use std::thread;

@@ -57,7 +57,7 @@ pub(crate) fn register_terminal(run_dir: &RunDir, unit: &str, terminal: &OwnedFd
 
 /// Waits until the service has read the console of a hypervisor that has exited, and has recorded what it saw.
 ///
-/// A service that is down or from an older release records nothing, which is not an error.
+/// A service that is down records nothing, which is not an error.
 pub(crate) fn drain(run_dir: &RunDir, unit: &str) {
     let _ = UnixStream::connect(run_dir.consoles()).and_then(|mut service| {
         service.set_read_timeout(Some(DRAIN_TIMEOUT))?;

@@ -27,7 +27,7 @@ use crate::run_dir::{self, RunDir};
 /// A reason why a guest must not execute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Hold {
-    /// `blixard vm pause`. A volume job of release 0.2.0 uses this too.
+    /// `blixard vm pause`.
     Operator,
     /// A backup or snapshot is copying the volumes.
     Backup,

@@ -182,8 +182,7 @@ impl<'a> Launch<'a> {
         self.run_dir.vm_boot_files(self.instance).write(&BootFiles::named_in(&Runner::of(booted)))?;
         self.run_dir.vm_booted(self.instance).write(booted)?;
 
-        // The guest may be paused before its first check. One that arrives brings its own record, or is from a
-        // released agent.
+        // The guest may be paused before its first check. One that arrives brings its own record.
         let phase = if incoming.is_some() { InstancePhase::Running } else { InstancePhase::Starting };
         self.run_dir.vm_readiness(self.instance).write(&phase)
     }

@@ -31,12 +31,12 @@ pub fn is_usable(run_dir: &RunDir, mount_point: &Path, now: BootTime) -> bool {
     matches!(run_dir::read::<BootTime>(&heartbeat(run_dir, mount_point)), Ok(Some(at)) if now < at.after(HEARTBEAT_TIMEOUT))
 }
 
-/// Returns the [`identity`] of the storage that is mounted. A monitor of an older release reports none.
+/// Returns the [`identity`] of the storage that is mounted.
 pub fn mounted_id(run_dir: &RunDir, mount_point: &Path) -> Option<Hash> {
     run_dir::read::<Option<Hash>>(&heartbeat(run_dir, mount_point).with_extension("id")).ok()??
 }
 
-/// Returns the last measurement of the storage. A monitor of an older release reports none.
+/// Returns the last measurement of the storage.
 pub fn space(run_dir: &RunDir, mount_point: &Path) -> Option<Space> {
     run_dir::read(&heartbeat(run_dir, mount_point).with_extension("space")).ok()?
 }

@@ -178,8 +178,8 @@ fn read_crash_loop(run_dir: &RunDir, instance: &InstanceId, phase: UnitPhase) ->
     Some(CrashLoop { exits: record.in_a_row, backoff_seconds })
 }
 
-/// Returns the launcher's restart count. `run` is missing if an older launcher started the VM, or if the launcher was
-/// killed immediately. systemd's count is used then, unless it may include a refused start.
+/// Returns the launcher's restart count. `run` is missing if the launcher was killed immediately. systemd's count is
+/// used then, unless it may include a refused start.
 fn real_restarts(vm: &ObservedVm, run: Option<RunRecord>) -> u32 {
     let Some(unit) = &vm.installed else { return vm.restarts };
     let is_final = |last: ExitRecord| last.generation == unit.generation && !unit.restart.restarts_after(&last.exit);

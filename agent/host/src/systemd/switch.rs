@@ -7,6 +7,7 @@
 //! | it runs and fails | the instance is unready, so the update fails, unless only units fail and the check is advisory |
 //! | it fails during a rollback | restart |
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use blixard_model::types::{NodeEpoch, StorePath};
@@ -98,10 +99,8 @@ impl<N: NixStore> Systemd<N> {
         let name = vm.instance.to_string();
         let needs_restart = |source: LiveSwitchError| UnitsError::LiveSwitch { instance: vm.instance.clone(), source };
 
-        // A VM started by an older release has no such file, and still runs the system that it booted with.
-        let booted_file = self.run_dir.vm_booted(&vm.instance);
-        let booted = booted_file.read().map_err(file_error(&name))?.unwrap_or_else(|| before.runner.clone());
-        booted_file.write(&booted).map_err(file_error(&name))?;
+        let booted = self.run_dir.vm_booted(&vm.instance).read().map_err(file_error(&name))?;
+        let booted = booted.ok_or_else(|| needs_restart(NeedsRestart::Read(ErrorKind::NotFound.into()).into()))?;
 
         // The guest loads kernel modules from the booted runner for as long as it runs, so that runner needs a root
         // too.

@@ -24,8 +24,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// How often a guest whose check fails is asked for its faulty units.
 const UNITS_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_LINE_BYTES: usize = 300;
-/// What the check of 0.4.0's guest module appends. An update that breaks an ignored unit would succeed.
-const RELEASED_ADVICE: &str = " (fix the unit, or add it to blixard.ignoredUnits)";
 
 pub struct Examiner<'a> {
     pub plan: &'a Plan,
@@ -212,7 +210,7 @@ impl<'a> Diagnosis<'a> {
 
     /// Returns whether a failed check is definite, and its reason.
     async fn explain(&mut self, error: &CheckError, access: &GuestAccess) -> (CheckResult, String) {
-        let mut reason = error.to_string().replace(RELEASED_ADVICE, "");
+        let mut reason = error.to_string();
         if error.is_broken() {
             return (CheckResult::Broken, abbreviate(&reason, MAX_LINE_BYTES));
         }

@@ -65,7 +65,7 @@ pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Res
         view.follow_links()?;
         view.enter()?;
         let shares = serve_shares(runner, plan)?;
-        let substitutes = Substitutes { stand_ins: plan.stand_ins.clone(), shares, is_read_only: !plan.has_overlays };
+        let substitutes = Substitutes { stand_ins: plan.stand_ins.clone(), shares };
 
         command.current_dir(work_dir).env("TMPDIR", work_dir).env_remove("NOTIFY_SOCKET");
         command.env(isolation::VARIABLE, serde_json::to_string(&substitutes)?);

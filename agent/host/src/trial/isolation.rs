@@ -57,8 +57,6 @@ pub(super) struct Substitutes {
     pub stand_ins: Vec<FileIdentity>,
     /// The socket of each share in the runner, with that of the copy's own daemon.
     pub shares: Vec<(PathBuf, String)>,
-    /// Whether the disk server refuses writes.
-    pub is_read_only: bool,
 }
 
 /// Returns the obstacles that can be known without running the runner.
@@ -202,10 +200,6 @@ fn rewrite_drive(mut drive: Fields, substitutes: &Substitutes) -> Result<String,
     let identity = FileIdentity::of(Path::new(&file));
     if let Some(index) = substitutes.stand_ins.iter().position(|stand_in| Some(*stand_in) == identity) {
         drive.set("file", &format!("nbd+unix:///{index}?socket={DISK_SOCKET_OF_RUNNER}"));
-        if substitutes.is_read_only && !drive.is_read_only() {
-            // QEMU then writes to an unlinked overlay in `TMPDIR`.
-            drive.set("snapshot", "on");
-        }
         return Ok(drive.to_string());
     }
     let is_protocol = file.split('/').next().is_some_and(|start| start.contains(':'));

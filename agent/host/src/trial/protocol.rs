@@ -50,8 +50,7 @@ pub struct Plan {
     /// The empty file in `work_dir` that stands for each export of the disk server.
     pub stand_ins: Vec<FileIdentity>,
     pub saved_files: Option<SavedFiles>,
-    /// Whether the disk server accepts writes. That of 0.4.0 does not.
-    #[serde(default)]
+    /// Always true. Without it, a sandbox of release 0.5.0 assumes that the disk server refuses writes.
     pub has_overlays: bool,
     #[serde(default)]
     pub test: Option<Test>,

@@ -1,8 +1,7 @@
 //! The lock that lets one operation at a time work on an instance's volumes.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use blixard_model::types::InstanceId;
 
@@ -10,12 +9,12 @@ use super::{VolumeDir, VolumesError};
 
 /// Exclusive use of an instance's volumes, until it is dropped or the process exits.
 #[derive(Debug)]
-pub struct VolumeLock(Vec<File>);
+pub struct VolumeLock(File);
 
 impl Drop for VolumeLock {
     fn drop(&mut self) {
-        // Closing the files is not enough while a child process that is being spawned shares them.
-        self.0.iter().for_each(|file| drop(file.unlock()));
+        // Closing the file is not enough while a child process that is being spawned shares it.
+        _ = self.0.unlock();
     }
 }
 
@@ -69,19 +68,12 @@ impl VolumeDir {
     pub fn lock_instance(&self, instance: &InstanceId) -> Result<VolumeLock, VolumesError> {
         drop(self.lock_notes()?);
         let path = self.notes_path(&format!("{instance}.lock"));
-        let lock = |path: &Path, opened: io::Result<File>| {
-            let failed = |source| VolumesError::Note { path: path.to_owned(), source };
-            let file = opened.map_err(failed)?;
-            match file.try_lock() {
-                Ok(()) => Ok(file),
-                Err(TryLockError::WouldBlock) => Err(VolumesError::Busy { instance: instance.clone() }),
-                Err(TryLockError::Error(source)) => Err(failed(source)),
-            }
-        };
-        let own = lock(&path, OpenOptions::new().append(true).create(true).open(&path))?;
-        // An older release locks the volume directory instead, and its backup may outlive an upgrade.
-        let directory = self.path(&instance.to_string());
-        let legacy = directory.exists().then(|| lock(&directory, File::open(&directory))).transpose()?;
-        Ok(VolumeLock([own].into_iter().chain(legacy).collect()))
+        let failed = |source| VolumesError::Note { path: path.clone(), source };
+        let file = OpenOptions::new().append(true).create(true).open(&path).map_err(failed)?;
+        match file.try_lock() {
+            Ok(()) => Ok(VolumeLock(file)),
+            Err(TryLockError::WouldBlock) => Err(VolumesError::Busy { instance: instance.clone() }),
+            Err(TryLockError::Error(source)) => Err(failed(source)),
+        }
     }
 }

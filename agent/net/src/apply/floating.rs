@@ -50,8 +50,6 @@ struct Addresses {
     added_at: BTreeMap<Ipv4Addr, Instant>,
     /// `None` if the stage, the holdings or the links have changed since.
     renewed_at: Option<Instant>,
-    /// Whether no address is left with the global scope that released versions gave it.
-    has_host_scope: bool,
 }
 
 impl Floating {
@@ -107,12 +105,6 @@ impl Addresses {
     fn sync(&mut self) -> io::Result<()> {
         if self.holdings.values().any(|holder| holder.lease.is_some()) {
             self.query_fence();
-        }
-
-        if !self.has_host_scope && !self.holdings.is_empty() {
-            // A scope cannot be replaced, so the address is added again below. Its connections continue.
-            run(&format!("ip -4 address flush scope global label {LABEL}"), "")?;
-            self.has_host_scope = true;
         }
 
         let present = present()?;

@@ -34,7 +34,7 @@ impl Migrator {
             return Err(Failure::Error("the guest has not started yet".to_owned()));
         }
         let Some(booted) = self.run_dir().vm_booted(&self.instance).read().map_err(failed)? else {
-            return Err(unsupported("an older release has started the guest\nhint: restart the VM once"));
+            return Err(unsupported("the runner that the guest has booted is not recorded\nhint: restart the VM once"));
         };
 
         let mut monitor = self.monitor(pid)?;

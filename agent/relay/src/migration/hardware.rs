@@ -17,8 +17,7 @@ use super::{Migrator, cpu_flags, digests, failed, failed_with, qemu};
 /// Maximum number of CPU flags that a message names.
 const MAX_NAMED_FLAGS: usize = 4;
 
-/// The payload of [`super::wire::Hello`], as JSON. Release 0.1.0 neither sends nor reads it. Release 0.2.0 also
-/// sends the names of the CPU's flags, and words its refusal without them if they are missing.
+/// The payload of [`super::wire::Hello`], as JSON.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hardware {
@@ -106,19 +105,4 @@ pub(super) fn check_cpu(source: &CpuFeatures, target: &CpuFeatures) -> Result<()
         flags.join(", "),
         flags.join(",-")
     )))
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn the_hardware_of_release_0_2_0_is_read_and_written() {
-        let mut released = json!({ "address_bits": 46, "flags": ["pcid"], "disks": { "store.erofs": "0123" } });
-        let hardware: Hardware = serde_json::from_value(released.clone()).unwrap();
-        released.as_object_mut().unwrap().remove("flags");
-        assert_eq!(serde_json::to_value(hardware).unwrap(), released);
-    }
 }

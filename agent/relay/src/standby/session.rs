@@ -221,7 +221,7 @@ fn durability_of(copy: &Copy, hello: &Hello, note: &Note) -> Durability {
         return Durability::Closed;
     }
 
-    // A copy that was rolled back also looks crashed. A primary of release 0.4.0 cannot tell by the position.
+    // A copy that was rolled back also looks crashed.
     let is_recent = note.checkpoint <= copy.stored().note.checkpoint.saturating_add(1);
     if copy.stored().crashed_lineage == known && is_recent && copy.has_files(&hello.images) {
         return Durability::Crashed;

@@ -251,7 +251,3 @@ with subtest("a layer that the host denies is skipped and reported, and without 
         assert reached(web, ALL) == set(opened)
         wait_for_explanation("web", explanation)
         assert any(explanation in finding["found"] for finding in doctor()), doctor()
-
-with subtest("a VM that an older release has started is reported"):
-    alpha.succeed("sed -i 's/,\"is_confined\":true//' /run/blixard/vms/db-0.run")
-    wait_for_explanation("db", "a release without confinement")

@@ -6,9 +6,9 @@
 use blixard_model::command::{Command, Downtime};
 use blixard_model::health::Health;
 use blixard_model::manifest::LiveMode;
-use blixard_model::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase, SINCE};
+use blixard_model::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase};
 use blixard_model::replication::CopyState;
-use blixard_model::types::{Failover, Hypervisor, InstanceId, NodeId};
+use blixard_model::types::{Hypervisor, InstanceId, NodeId};
 
 use super::drains::DrainWait;
 use crate::schedule::placement::host_selection::Search;
@@ -38,7 +38,6 @@ pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
             BlockedReason::Hypervisor(placement.constraints.hypervisor)
         }
         _ if placement.constraints.host.is_some() => BlockedReason::Pinned,
-        _ if state.level() < Some(SINCE) => BlockedReason::FeatureLevel,
         Some(Mobility::Blocked(blocker)) => BlockedReason::Runner(blocker),
         _ if !is_running => BlockedReason::NotRunning,
         None => BlockedReason::Unexamined,
@@ -51,14 +50,14 @@ pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
         _ if matches!(state.last_migration(id), Some(Outcome::Failed { failure: Failure::Unsupported(_), .. })) => {
             BlockedReason::Failed
         }
-        _ => return old_fence(state, placement, placement.node),
+        _ => return None,
     })
 }
 
 /// Returns why an instance that could run on `node` cannot migrate there.
 #[must_use]
 pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
-    // A host registers its relay only from that level on.
+    // A stored registration of an early release has no relay, until its host registers again.
     if state.node_info(node).is_some_and(|info| info.relay.is_none()) {
         return Some(BlockedReason::FeatureLevel);
     }
@@ -78,13 +77,7 @@ pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId)
     if lacks_runner && state.next_runner_on(&placement.unit.instance, node).is_none() {
         return Some(BlockedReason::RunnerMissing(state.nodes().get(&node)?.name.clone()));
     }
-    old_fence(state, placement, node)
-}
-
-fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
-    let member = state.nodes().get(&node)?;
-    let is_old = placement.unit.failover == Failover::Automatic && member.info.as_ref()?.fence < SINCE;
-    is_old.then(|| BlockedReason::OldFence(member.name.clone()))
+    None
 }
 
 /// Returns the mode with which an instance leaves a node whose drain requests `requested`.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_core::lease::uses_shared_storage;
 use blixard_core::state::{Instance, State};
-use blixard_model::fence::{SUSPENSION_SINCE, SuspensionPolicy};
+use blixard_model::fence::SuspensionPolicy;
 use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -69,16 +69,11 @@ fn show_killed(host: &str, suspension: &proto::Suspension, reply: &mut proto::St
 pub(super) fn limit_seconds(state: &State, node: NodeId) -> Result<u32, String> {
     let host = state.name_of(node);
     let info = state.nodes().get(&node).and_then(|member| member.info.as_ref());
-    if state.level() < Some(SUSPENSION_SINCE) {
-        return Err("not all hosts are upgraded yet".to_owned());
-    }
-    if info.is_none_or(|info| info.fence < SUSPENSION_SINCE) {
-        return Err(format!("the fence of {host} is from an earlier release until the host reboots"));
-    }
+    let Some(info) = info else { return Err(format!("{host} has not registered yet")) };
     if uses_shared_storage(state, node) {
         return Err(format!("a VM on {host} may have unsynced writes to shared storage"));
     }
-    match info.map_or_default(|info| info.suspension) {
+    match info.suspension {
         SuspensionPolicy::UpTo { seconds } => Ok(seconds),
         SuspensionPolicy::Disabled => Err(format!("fence.max_suspend_seconds is 0 on {host}")),
         SuspensionPolicy::OldKernel => Err(format!("the kernel of {host} is older than 6.12, and cannot freeze KVM")),

@@ -57,7 +57,7 @@ impl Channel {
     fn open(installed: &InstalledVm) -> io::Result<Self> {
         let processes = processes_of(&installed.unit.instance);
         let Some(socket) = ControlSocket::of(installed) else { return Ok(Self::Signals(processes)) };
-        // The VM may have been paused with SIGSTOP, by an older release or before its control socket existed.
+        // The VM may have been paused with SIGSTOP, before its control socket existed.
         _ = signal(&processes, Signal::CONT);
         Ok(if socket.is_qmp() { Self::Qmp(socket.monitor(PAUSE_TIMEOUT)?) } else { Self::Socket(socket) })
     }

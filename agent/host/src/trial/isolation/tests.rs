@@ -8,22 +8,20 @@ fn isolated(arguments: &str, substitutes: &Substitutes) -> String {
 }
 
 #[test]
-fn a_volume_is_read_from_the_disk_server_under_any_name_and_gets_an_overlay_if_that_is_read_only() {
+fn a_volume_is_read_from_the_disk_server_under_any_name() {
     let directory = tempfile::tempdir().unwrap();
     let stand_ins = ["other", "old"].map(|name| {
         std::fs::write(directory.path().join(name), "").unwrap();
         FileIdentity::of(&directory.path().join(name)).unwrap()
     });
     std::fs::rename(directory.path().join("old"), directory.path().join("a,b")).unwrap();
-    let substitutes = Substitutes { stand_ins: stand_ins.into(), shares: Vec::new(), is_read_only: true };
+    let substitutes = Substitutes { stand_ins: stand_ins.into(), shares: Vec::new() };
     let file = format!("file={}/a,,b", directory.path().display());
     assert_eq!(
-        isolated(&format!("-nographic -drive id=a,{file},snapshot=off --drive {file},read-only=on"), &substitutes),
-        "-nographic -drive id=a,file=nbd+unix:///1?socket=../disks.sock,snapshot=on \
+        isolated(&format!("-nographic -drive id=a,{file} --drive {file},read-only=on"), &substitutes),
+        "-nographic -drive id=a,file=nbd+unix:///1?socket=../disks.sock \
          --drive read-only=on,file=nbd+unix:///1?socket=../disks.sock"
     );
-    let writable = Substitutes { is_read_only: false, ..substitutes };
-    assert_eq!(isolated(&format!("-drive {file}"), &writable), "-drive file=nbd+unix:///1?socket=../disks.sock");
 }
 
 #[test]

@@ -40,7 +40,6 @@ pub fn ruleset(directory: &Directory, plan: &ServicePlan) -> Ruleset {
     // addresses that it does not hold.
     let delivered = each(provider_links, |(ip, link)| format!("iifname \"{link}\" ip daddr {ip} goto published"));
     let prerouting = from_guests(directory) + &delivered + TO_THIS_HOST;
-    // A chain cannot change its priority. Released versions leave chains named `prerouting` and `output`, with -100.
     table.base_chain("arriving", &format!("nat hook prerouting priority {DNAT_PRIORITY}"), prerouting);
     let output = format!("jump internal\n{TO_THIS_HOST}");
     table.base_chain("from-host", &format!("nat hook output priority {DNAT_PRIORITY}"), output);

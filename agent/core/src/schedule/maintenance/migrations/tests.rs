@@ -6,7 +6,7 @@ use blixard_model::command::{InstancePhase, NodeInfo, Reply};
 use blixard_model::manifest::{MigrationPolicy, VmSpec};
 use blixard_model::migration::{Blocker, HostCpu, Report};
 use blixard_model::replication::CopyReport;
-use blixard_model::types::{Availability, Level, NodeName, Timestamp};
+use blixard_model::types::{Availability, NodeName, Timestamp};
 
 use super::*;
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
@@ -130,26 +130,9 @@ fn drains_take_turns_at_a_common_target() {
 }
 
 #[test]
-fn a_host_with_an_old_fence_takes_no_part_in_migrations_of_automatic_instances() {
-    for node in [1, 2] {
-        let blocked = Some(Failure::Blocked(BlockedReason::OldFence(name(node))));
-        for (failover, failure) in [(Failover::Automatic, blocked), (Failover::Manual, None)] {
-            let mut fixture = Fixture::with_mobile_db(3, &VmSpec { failover, ..vm("db", 1) });
-            fixture.propose(register(node, NodeInfo { fence: Level(6), ..relay_host() }));
-            fixture.migrate(DB, 2);
-            fixture.settle();
-            assert_eq!(
-                (fixture.migration_phase().is_none(), fixture.migration_failure()),
-                (failure.is_some(), failure)
-            );
-        }
-    }
-}
-
-#[test]
 fn a_drain_passes_over_hosts_that_cannot_receive_the_guest() {
     let mut fixture = mobile(4);
-    fixture.propose(register(2, NodeInfo { fence: Level(6), ..relay_host() }));
+    fixture.propose(register(2, NodeInfo { relay: None, ..relay_host() }));
     fixture.propose(register(3, NodeInfo { relay: None, ..relay_host() }));
     assert_eq!(fixture.drain_outcomes(1, DrainedVolumes::Stay), [(id(DB), DrainOutcome::Migrates(NodeId(4)))]);
     drain(&mut fixture, LiveMode::Auto);
