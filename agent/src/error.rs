@@ -65,8 +65,6 @@ pub enum CliError {
         "cannot test notifications: no targets are configured on {hosts}\nhint: set services.blixard.notifications"
     )]
     NoNotificationTargets { hosts: String },
-    #[error("cannot {what}: the agent is too old\nhint: upgrade Blixard on all hosts")]
-    OutdatedAgent { what: &'static str },
     #[error(
         "cannot limit an admin to VMs: an admin can add users and declare VMs\nhint: choose the role operator or viewer"
     )]
@@ -121,7 +119,7 @@ pub enum CliError {
         "this command uses local files and cannot run remotely\nhint: run it on the host, without --host, --identity or BLIXARD_HOST"
     )]
     LocalOnly,
-    #[error("the agent at {agent} does not serve the web UI: it is too old or has stopped\nhint: see `blixard status`")]
+    #[error("the agent at {agent} does not serve the web UI: it has stopped\nhint: see `blixard status`")]
     NoWebUi { agent: String },
     #[error("cannot listen for the browser\nhint: choose another --port")]
     Listen(#[source] std::io::Error),
@@ -131,12 +129,6 @@ pub enum CliError {
     NotConfirmed { cluster: String },
     #[error("cannot {what}: not confirmed, so nothing was changed\nhint: answer y at the prompt, or add --yes")]
     Declined { what: String },
-    #[error("cannot show the plan: the agent is too old; nothing was changed\nhint: upgrade the agent and the servers")]
-    NoPlan,
-    #[error("cannot move volumes: the agent is too old; nothing was changed\nhint: upgrade Blixard on all hosts")]
-    CannotCopy,
-    #[error("cannot migrate live: the agent is too old; nothing was changed\nhint: upgrade Blixard on all hosts")]
-    CannotMigrate,
     #[error(transparent)]
     Diverge(#[from] DivergeError),
     #[error(
@@ -186,12 +178,7 @@ impl CliError {
         matches!(self.code(), ErrorCode::PermissionDenied | ErrorCode::Unauthenticated)
     }
 
-    /// Returns whether a host has refused a volume job because its release does not have that operation.
-    pub fn is_unknown_job(&self) -> bool {
-        matches!(self, Self::Rpc(status) if client::is_unknown_job(status))
-    }
-
-    /// Like [`Self::is_unknown_job`], or because it does not have the job's target.
+    /// Returns whether a host has refused a volume job because it does not have the job's target.
     pub fn is_unsupported_job(&self) -> bool {
         matches!(self, Self::Rpc(status) if client::is_unsupported_job(status))
     }

@@ -100,10 +100,6 @@ pub struct LiveOptions {
 }
 
 impl LiveOptions {
-    pub const fn insists(self) -> bool {
-        self.live
-    }
-
     /// Returns the value of a request's field `live`.
     pub fn mode(self) -> i32 {
         match (self.live, self.no_live) {

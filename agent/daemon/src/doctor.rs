@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::state::{MemberRole, VolumeState};
 use blixard_sys::duration::age;
 use serde::Serialize;
@@ -143,16 +142,6 @@ impl Cluster {
                             add(&host.node, name, verdict);
                         }
                     }
-                }
-                Err((node, refusal)) if is_outdated_agent(refusal) => {
-                    add(
-                        node,
-                        "versions",
-                        warning(
-                            "not checked: the agent on this host, or an agent that forwards the request, is too old",
-                            UPGRADE,
-                        ),
-                    );
                 }
                 Err((node, refusal)) if matches!(refusal.code(), Code::ResourceExhausted | Code::DeadlineExceeded) => {
                     add(

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use blixard_proto::api as proto;
 use blixard_proto::api::api_client::ApiClient;
-use blixard_proto::compat::{RUNS_OLDER_AGENT, is_outdated_agent};
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 use futures_util::future::join_all;
@@ -52,9 +51,6 @@ pub async fn power_off(client: &ApiClient<impl Transport>, vm: &str) -> Result<(
 }
 
 fn cause(status: &Status) -> String {
-    if is_outdated_agent(status) {
-        return format!("that host, or a host that forwards the request, {RUNS_OLDER_AGENT} without --force");
-    }
     ErrorText::parse(status.message()).message
 }
 
@@ -86,18 +82,4 @@ async fn power_off_one(mut client: ApiClient<impl Transport>, instance: proto::I
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use blixard_proto::compat::mark_outdated_agent;
-
-    use super::*;
-
-    #[test]
-    fn a_released_agent_is_named_as_the_cause() {
-        for status in [Status::unimplemented(""), mark_outdated_agent(Status::failed_precondition("forwarded"))] {
-            assert!(cause(&status).contains(RUNS_OLDER_AGENT), "{status}");
-        }
-    }
 }

@@ -19,7 +19,7 @@ const isWork = (job) => !/^(list|plan)-/.test(job.spec.operation);
 
 /** Loads the running and recent jobs of all hosts, newest first. */
 export function useJobs() {
-  const announced = cluster.status?.volume_jobs?.filter(isWork).map(({ id }) => id);
+  const announced = cluster.status?.volume_jobs.filter(isWork).map(({ id }) => id);
   const [intervalMs, setIntervalMs] = useState(IDLE_INTERVAL_MS);
   const { data, error } = useResource("volume-jobs", [announced, cluster.actionCount, tick(intervalMs)]);
   const listing = /** @type {{jobs: VolumeJob[], missing: string[]} | null} */ (data);

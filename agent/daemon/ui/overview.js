@@ -75,7 +75,7 @@ export function Overview({ matches }) {
 export function Problems({ matches }) {
   const { status } = cluster;
   if (!status) return null;
-  const shown = groups(status).filter(({ cause, effects }) =>
+  const shown = status.problem_groups.filter(({ cause, effects }) =>
     [cause, ...effects].some(({ code, severity, subject, message }) =>
       matches(code, severity, subject?.name ?? "", message),
     ),
@@ -115,8 +115,8 @@ function highlights(status) {
     html`<${Panel} title=${title} tone=${tone}>
       ${lines(items.slice(0, FEW))}${total > FEW && html`<a href="#/problems">${total - FEW} more</a>`}
     <//>`;
-  const errors = groups(status).filter(({ cause }) => isError(cause));
-  const notices = groups(status).filter(({ cause }) => !isError(cause));
+  const errors = status.problem_groups.filter(({ cause }) => isError(cause));
+  const notices = status.problem_groups.filter(({ cause }) => !isError(cause));
   /** @param {ProblemGroup[]} all */
   const rows = (all) => all.slice(0, FEW).map((group) => problemRow(group, FEW));
   const work = progress(status);
@@ -136,12 +136,9 @@ const survival = (losses) => html`<${Panel} title="Fault tolerance">
 /** @param {Problem} problem */
 const isError = (problem) => problem.severity !== "notice";
 
-/** @param {Status} status @returns {ProblemGroup[]} */
-const groups = (status) => status.problem_groups ?? status.problem_details.map((cause) => ({ cause, effects: [] }));
-
 /** Counts the errors that are not shown as effects of another. @param {Status} status */
 export function causeCount(status) {
-  const effects = groups(status).flatMap((group) => group.effects);
+  const effects = status.problem_groups.flatMap((group) => group.effects);
   return status.problem_count - effects.filter(isError).length;
 }
 

@@ -47,9 +47,8 @@ interface Instance {
   disk_mib: number;
   disk_bandwidth_mib: number;
   disk_iops: number;
-  /** Both are absent if the agent is from an older release. */
-  volumes_host?: string;
-  standby?: Standby | null;
+  volumes_host: string;
+  standby: Standby | null;
   previous_standby?: Standby | null;
   migration?: Migration | null;
   last_migration?: LastMigration | null;
@@ -82,9 +81,8 @@ type ClusterEvent = {
   instance: string;
   vm: string;
   node: string;
-  /** Both are absent if the agent is from an older release. */
-  sentence?: string;
-  details?: string;
+  sentence: string;
+  details: string;
 };
 type LogLine = { at: number; text: string; by_systemd: boolean };
 type Problem = {
@@ -103,18 +101,16 @@ interface Status {
   cluster: { leader: string; quorum: boolean; servers: number; answered_by: string };
   /** The first problems, errors before notices. */
   problem_details: Problem[];
-  /** The same problems, by cause. Absent if the agent is from an older release. */
-  problem_groups?: ProblemGroup[];
+  /** The same problems, by cause. */
+  problem_groups: ProblemGroup[];
   /** The number of errors, including those that are not sent. */
   problem_count: number;
   rollouts: { vm: string; state: string; replicas: number; ready: number; reason: string }[];
   reboots: { now: string; left: string[]; reason: string; halted: boolean } | null;
-  /** Absent if the agent is from an older release. */
-  volume_jobs?: VolumeJob[];
-  /** Absent if the agent is from an older release. */
-  services?: { vm: string; endpoints: string[]; readiness: string }[];
-  /** A line for each of the first hosts whose loss is not survived. Absent if the agent is from an older release. */
-  losses?: string[] | null;
+  volume_jobs: VolumeJob[];
+  services: { vm: string; endpoints: string[]; readiness: string }[];
+  /** A line for each of the first hosts whose loss is not survived. */
+  losses: string[] | null;
   hosts: Difference<Host>;
   instances: Difference<Instance>;
 }
@@ -267,7 +263,7 @@ interface Action {
   risk?: string;
   /** Whether the user must type the name of the subject. */
   requiresName?: boolean;
-  /** An optional plan does not block the action, because servers of an earlier release have none. */
+  /** An optional plan does not block the action if it cannot be computed for a subject. */
   plan?: "optional" | "required";
   changesVolumes?: boolean;
 }

@@ -24,13 +24,12 @@ pub struct StatusReply {
     /// Absent if there is no rolling reboot.
     #[prost(message, optional, tag = "7")]
     pub reboots: ::core::option::Option<Reboots>,
-    /// All problems, errors before notices. Agents of feature level 6 or lower send only `problems`.
+    /// All problems, errors before notices.
     #[prost(message, repeated, tag = "8")]
     pub problem_details: ::prost::alloc::vec::Vec<Problem>,
     /// The volume jobs that are queued or running on any host.
     #[prost(message, repeated, tag = "9")]
     pub volume_jobs: ::prost::alloc::vec::Vec<VolumeJob>,
-    /// Absent from agents of feature level 6 or lower.
     #[prost(message, optional, tag = "10")]
     pub survival: ::core::option::Option<Survival>,
     /// The phase of the cluster's shutdown: stopping, powering-off or starting. Empty if there is none.
@@ -379,7 +378,7 @@ pub struct Instance {
     #[prost(string, tag = "18")]
     #[serde(skip)]
     pub last_exit: ::prost::alloc::string::String,
-    /// Whether the instance only waits for the leader's next scheduling decision. Older agents omit it.
+    /// Whether the instance only waits for the leader's next scheduling decision.
     #[prost(bool, optional, tag = "19")]
     #[serde(skip)]
     pub about_to_be_placed: ::core::option::Option<bool>,
@@ -737,7 +736,7 @@ pub struct ListManifestsReply {
     pub heads: ::prost::alloc::vec::Vec<Head>,
     #[prost(message, repeated, tag = "2")]
     pub held: ::prost::alloc::vec::Vec<Held>,
-    /// The response to a RollbackQuery. Absent from servers before version 0.5.0.
+    /// The response to a RollbackQuery.
     #[prost(message, optional, tag = "3")]
     pub rollback: ::core::option::Option<RollbackPlan>,
     /// Sorted by name. A VM is missing if its declaration has not changed since feature level 12.
@@ -977,7 +976,7 @@ pub struct RestartInstanceRequest {
     /// Restart even if that leaves fewer than minAvailable replicas ready.
     #[prost(bool, tag = "2")]
     pub force: bool,
-    /// If not 0, only run the instance again if it is still down after an exit in this generation. Older agents ignore it.
+    /// If not 0, only run the instance again if it is still down after an exit in this generation.
     #[prost(uint64, tag = "3")]
     pub exited_generation: u64,
 }
@@ -999,7 +998,7 @@ pub struct BeginRebootsRequest {
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "2")]
     pub accepted_downtime: ::core::option::Option<AcceptedDowntime>,
-    /// Move unreplicated volumes with their instances. Requires feature level 7; older agents ignore it.
+    /// Move unreplicated volumes with their instances.
     #[prost(bool, tag = "3")]
     pub with_volumes: bool,
     #[prost(enumeration = "Live", tag = "4")]
@@ -1405,14 +1404,13 @@ pub struct VolumeReport {
     pub suspension: ::core::option::Option<Suspension>,
     #[prost(message, repeated, tag = "8")]
     pub guests: ::prost::alloc::vec::Vec<GuestReport>,
-    /// Whether the absence of a problem means that the host has checked for it. Absent from version 0.2.0 and earlier,
-    /// which do not repeat an empty report.
+    /// Whether the absence of a problem means that the host has checked for it.
     #[prost(bool, optional, tag = "9")]
     pub is_complete: ::core::option::Option<bool>,
     /// The names in the host's `cluster.servers`.
     #[prost(string, repeated, tag = "10")]
     pub listed_servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// One for each floating address that the host can get from its provider. Version 0.4.0 and earlier send none.
+    /// One for each floating address that the host can get from its provider.
     #[prost(message, repeated, tag = "11")]
     pub provider_routes: ::prost::alloc::vec::Vec<ProviderRoute>,
 }
@@ -1515,7 +1513,7 @@ pub struct RelayStatus {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportVolumeStatusReply {
-    /// The server's clock, as Unix time in milliseconds. Absent from version 0.2.0 and earlier.
+    /// The server's clock, as Unix time in milliseconds.
     #[prost(uint64, optional, tag = "1")]
     pub received_at: ::core::option::Option<u64>,
 }
@@ -1754,7 +1752,7 @@ pub struct Task {
     /// The task that retries this failed one. Empty if there is none.
     #[prost(string, tag = "12")]
     pub again: ::prost::alloc::string::String,
-    /// Whether the task only waits for the leader's next scheduling decision. Older agents omit it.
+    /// Whether the task only waits for the leader's next scheduling decision.
     #[prost(bool, optional, tag = "13")]
     pub about_to_be_placed: ::core::option::Option<bool>,
 }
@@ -1789,7 +1787,7 @@ pub struct SetAvailabilityRequest {
     pub abandon_volumes: bool,
     #[prost(message, optional, tag = "4")]
     pub accepted_downtime: ::core::option::Option<AcceptedDowntime>,
-    /// For a drain: move unreplicated volumes with their instances. Requires feature level 7; older agents ignore it.
+    /// For a drain: move unreplicated volumes with their instances.
     #[prost(bool, tag = "5")]
     pub with_volumes: bool,
     #[prost(enumeration = "Live", tag = "6")]
@@ -2679,16 +2677,12 @@ pub struct Examination {
     /// The instances that have an active unit on the host but are not placed there.
     #[prost(string, repeated, tag = "20")]
     pub orphans: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Absent if the agent is too old to report it.
     #[prost(message, optional, tag = "21")]
     pub network: ::core::option::Option<HostNetwork>,
-    /// Absent if the agent is too old to report it.
     #[prost(message, optional, tag = "22")]
     pub relay: ::core::option::Option<HostRelay>,
-    /// Absent if the agent is too old to report it.
     #[prost(message, optional, tag = "23")]
     pub storage: ::core::option::Option<HostStorage>,
-    /// Absent if the agent is too old to report it.
     #[prost(message, optional, tag = "24")]
     pub confinement: ::core::option::Option<HostConfinement>,
 }
@@ -2722,7 +2716,7 @@ pub struct HostStorage {
     /// Whether the data directory is on a root file system that seems to be erased at boot.
     #[prost(bool, tag = "3")]
     pub is_on_ephemeral_root: bool,
-    /// Whether the host has a backup directory or a restic repository. Absent if its agent is too old to say.
+    /// Whether the host has a backup directory or a restic repository.
     #[prost(bool, optional, tag = "4")]
     pub has_backup_target: ::core::option::Option<bool>,
 }
@@ -2903,7 +2897,7 @@ impl Freshness {
         }
     }
 }
-/// Whether running guests move by live migration. Requires feature level 7; older agents ignore it.
+/// Whether running guests move by live migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Live {
@@ -3407,7 +3401,7 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "PutVm"));
             self.inner.unary(req, path, codec).await
         }
-        /// Starts or stops a VM. A VM that a manifest declares requires feature level 3.
+        /// Starts or stops a VM.
         pub async fn set_vm_running(
             &mut self,
             request: impl tonic::IntoRequest<super::SetVmRunningRequest>,
@@ -3605,7 +3599,7 @@ pub mod api_client {
             self.inner.unary(req, path, codec).await
         }
         /// Moves an instance to the given node. The instance is stopped on its current node first. Unless its volumes are
-        /// abandoned, they are copied before that, which requires feature level 7.
+        /// abandoned, they are copied before that.
         pub async fn r#move(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveRequest>,
@@ -5033,7 +5027,7 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::PutVmRequest>,
         ) -> std::result::Result<tonic::Response<super::PutVmReply>, tonic::Status>;
-        /// Starts or stops a VM. A VM that a manifest declares requires feature level 3.
+        /// Starts or stops a VM.
         async fn set_vm_running(
             &self,
             request: tonic::Request<super::SetVmRunningRequest>,
@@ -5089,7 +5083,7 @@ pub mod api_server {
             tonic::Status,
         >;
         /// Moves an instance to the given node. The instance is stopped on its current node first. Unless its volumes are
-        /// abandoned, they are copied before that, which requires feature level 7.
+        /// abandoned, they are copied before that.
         async fn r#move(
             &self,
             request: tonic::Request<super::MoveRequest>,

@@ -33,6 +33,11 @@ impl Instance {
 }
 
 impl OperationPlan {
+    /// Returns whether the plan leaves this instance down.
+    pub fn leaves_down(&self, instance: &str) -> bool {
+        self.steps.iter().any(|step| step.action == PlanStep::DOWN && step.instance == instance)
+    }
+
     /// Returns the downtime that a user accepts by proceeding with this plan.
     pub fn accepted_downtime(&self) -> AcceptedDowntime {
         AcceptedDowntime { vms: self.down_vms.clone() }

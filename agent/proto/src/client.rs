@@ -11,8 +11,6 @@ use tonic::{Code, Request, Status};
 
 use crate::api::api_client::ApiClient;
 use crate::api::{ERROR_CODE, MAX_REPLY_BYTES};
-use crate::compat::is_outdated_agent;
-use crate::state::VolumeOperation;
 
 /// Adds a client's own headers to each request.
 pub type Interceptor = fn(Request<()>) -> Result<Request<()>, Status>;
@@ -80,14 +78,9 @@ pub fn refusal_code(status: &Status) -> Option<&str> {
     status.metadata().get(ERROR_CODE)?.to_str().ok().filter(|code| !code.is_empty())
 }
 
-/// Returns whether a host has refused a volume job because its release does not have that operation.
-pub fn is_unknown_job(status: &Status) -> bool {
-    status.message().contains(VolumeOperation::UNKNOWN) || is_outdated_agent(status)
-}
-
-/// Like [`is_unknown_job`], or because it does not have the job's target.
+/// Returns whether a host has refused a volume job because it does not have the job's target.
 pub fn is_unsupported_job(status: &Status) -> bool {
-    is_unknown_job(status) || status.code() == Code::FailedPrecondition
+    status.code() == Code::FailedPrecondition
 }
 
 /// Returns the message of a failed call, for users.

@@ -1,4 +1,4 @@
-//! The codes of the problems in a status, and their conversion to and from the plain lines that older clients read.
+//! The codes of the problems in a status, and their conversion to the plain lines of its field `problems`.
 
 use crate::api::{Problem, ProblemSubject, StatusReply};
 
@@ -174,7 +174,6 @@ problem_codes! {
     TaskClockSkew = "task-clock-skew", Notice;
     DiskLimitFailed = "disk-limit-failed", Error;
     NotificationFailed = "notification-failed", Notice;
-    Unclassified = "unclassified", Error;
 }
 
 /// What a problem is about. A problem of several hosts is about the cluster.
@@ -232,6 +231,20 @@ impl Problem {
             && self.subject.as_ref().is_some_and(|about| about.name == instance)
     }
 
+    /// Returns the problem of an instance whose backups with these `names` are damaged.
+    #[must_use]
+    pub fn damaged_backups(instance: &str, location: &str, names: &str, hint: String) -> Self {
+        let message = format!("{instance} has damaged backups in {location}: {names}");
+        let problem = Self::new(ProblemCode::BackupDamaged, Subject::Instance(instance), message, hint);
+        Self { resource: location.to_owned(), ..problem }
+    }
+
+    /// Returns whether this is one of [`Self::damaged_backups`] at `location`.
+    #[must_use]
+    pub fn is_damage_in(&self, location: &str) -> bool {
+        self.code == ProblemCode::BackupDamaged.as_str() && self.resource == location
+    }
+
     /// Returns the message and the hint on one line.
     #[must_use]
     pub fn line(&self) -> String {
@@ -242,7 +255,7 @@ impl Problem {
 impl StatusReply {
     /// Adds problems to both lists, keeping errors before notices.
     ///
-    /// A notice gets no line, because older clients treat every line as an error.
+    /// A notice gets no line, because every line counts as an error.
     pub fn add_problems(&mut self, problems: impl IntoIterator<Item = Problem>) {
         for problem in problems {
             if problem.is_error() {
@@ -253,15 +266,6 @@ impl StatusReply {
                 self.problem_details.push(problem);
             }
         }
-    }
-
-    /// Returns all problems, errors first. The lines of an agent that sends no codes become unclassified errors.
-    #[must_use]
-    pub fn all_problems(&self) -> Vec<Problem> {
-        if !self.problem_details.is_empty() {
-            return self.problem_details.clone();
-        }
-        self.problems.iter().map(|line| Problem::new(ProblemCode::Unclassified, Subject::Cluster, line, "")).collect()
     }
 
     /// Returns whether no problem is an error.
@@ -285,15 +289,13 @@ mod tests {
         status.add_problems([error.clone()]);
         assert!(!status.is_healthy());
         assert_eq!(status.problems, ["beta is dead; hint: remove it"]);
-        assert_eq!(status.all_problems(), [error, notice]);
+        assert_eq!(status.problem_details, [error, notice]);
     }
 
     #[test]
-    fn lines_of_an_older_agent_are_unclassified_errors() {
-        let status = StatusReply { problems: vec!["node beta does not answer".to_owned()], ..StatusReply::default() };
-        let [problem] = status.all_problems().try_into().unwrap();
-        assert_eq!((&*problem.code, &*problem.severity), ("unclassified", "error"));
-        assert_eq!(problem.line(), "node beta does not answer");
-        assert!(!status.is_healthy());
+    fn damage_is_found_only_at_its_location() {
+        let problem = Problem::damaged_backups("db-0", "/backups", "first", String::new());
+        assert!(problem.is_damage_in("/backups"));
+        assert!(!problem.is_damage_in("/other"));
     }
 }

@@ -8,7 +8,6 @@ use blixard_daemon::doctor::{CHECKS, Cluster, Finding, Host, Severity};
 use blixard_model::types::NodeName;
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::amounts::count;
 use blixard_sys::wall_clock::now;
 use clap::Args;
@@ -50,9 +49,7 @@ pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
     let examined = stream::iter(status.nodes).map(|node| examine(client.clone(), node)).buffered(MAX_CONCURRENT_HOSTS);
     let examined: Vec<_> = examined.collect().await;
     let mut refusals = examined.iter().filter_map(|result| Some(&result.as_ref().err()?.1));
-    if let Some(refusal) =
-        refusals.find(|refusal| refusal.code() == Code::PermissionDenied && !is_outdated_agent(refusal))
-    {
+    if let Some(refusal) = refusals.find(|refusal| refusal.code() == Code::PermissionDenied) {
         return Err(CliError::Rpc(refusal.clone()));
     }
     let mut findings = Cluster::new(examined, volumes.into_inner().volumes).findings();

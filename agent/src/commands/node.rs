@@ -278,7 +278,7 @@ async fn begin_removal(
     let what = format!("remove the host {}", request.name);
     let operation = Operation::RemoveNode(request.clone());
     let Some(plan) = confirm.confirm(client, &what, operation, output).await? else { return Ok(None) };
-    request.accepted_downtime = plan.accepted_downtime();
+    request.accepted_downtime = Some(plan.accepted_downtime());
     Ok(Some(client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node))
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::ErrorText;
 use clap::{Args, Subcommand};
 use futures_util::stream::{self, StreamExt as _};
@@ -131,9 +130,6 @@ async fn query_host(mut client: Client, host: &str, mode: Mode) -> Report {
     let timeout = if mode == Mode::List { LIST_TIMEOUT } else { SEND_TIMEOUT };
     let targets = match tokio::time::timeout(timeout, client.test_notifications(request)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner().results),
-        Ok(Err(status)) if is_outdated_agent(&status) => {
-            Err("the agent is too old for notifications; upgrade Blixard on all hosts".to_owned())
-        }
         Ok(Err(status)) => Err(ErrorText::parse(status.message()).message),
         Err(_) => Err(format!("timed out after {} s", timeout.as_secs())),
     };

@@ -4,7 +4,6 @@ use std::process::ExitCode;
 
 use blixard_model::limits;
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use clap::Args;
 
 use super::top;
@@ -43,9 +42,7 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
         max_moves: *max_moves,
         cpu_millis: usage.into_iter().take(limits::REPORTED.max).collect(),
     };
-    let reply = client.plan_rebalance(request).await;
-    let reply =
-        reply.map_err(|status| if is_outdated_agent(&status) { CliError::NoPlan } else { CliError::Rpc(status) })?;
+    let reply = client.plan_rebalance(request).await.map_err(CliError::Rpc)?;
     let moves = reply.into_inner().moves;
     if !confirm.confirm_plan(WHAT, &plan(&moves), options.output).await? {
         return Ok(ExitCode::SUCCESS);

@@ -81,8 +81,7 @@ pub async fn reboot(hosts: Vec<String>, args: &RebootOptions) -> CliResult {
     let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
         return Ok(ExitCode::SUCCESS);
     };
-    plan.check_support(with_volumes, live)?;
-    request.accepted_downtime = plan.accepted_downtime();
+    request.accepted_downtime = Some(plan.accepted_downtime());
     let outcome = outcome(&request.nodes, read_status(&mut client, proto::Freshness::Linearizable).await?.reboots);
     client.begin_reboots(request).await.map_err(CliError::Rpc)?;
     options.output.print_message(&format!("{outcome}; run `blixard status` to see its progress"))

@@ -230,11 +230,9 @@ async fn find(client: &mut Client, wanted: &str) -> Result<proto::Task, CliError
 
 async fn find_with(client: &mut Client, wanted: &str, freshness: proto::Freshness) -> Result<proto::Task, CliError> {
     let id = wanted.parse::<TaskId>().map_or_else(|_| wanted.to_owned(), |id| id.to_string());
-    let request = proto::ListTasksRequest { freshness: freshness.into(), task: id.clone(), newest: 1 };
-    let tasks = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().tasks;
-    // An older agent ignores the filter and returns all tasks.
-    let known = tasks.into_iter().rfind(|task| task.name == id || task.title == id);
-    known.ok_or_else(|| CliError::Unknown { kind: "task", name: wanted.to_owned() })
+    let request = proto::ListTasksRequest { freshness: freshness.into(), task: id, newest: 1 };
+    let mut tasks = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().tasks;
+    tasks.pop().ok_or_else(|| CliError::Unknown { kind: "task", name: wanted.to_owned() })
 }
 
 /// Waits for a task and returns its exit status. With `--json`, also prints the task.

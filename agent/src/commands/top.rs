@@ -190,7 +190,7 @@ async fn sample(client: &mut Client) -> Result<Sample, CliError> {
     Ok(requests.join_all().await.into_iter().collect())
 }
 
-/// Returns the latest recorded usage of the hosts that have responded in `sample`. An older agent has none.
+/// Returns the latest recorded usage of the hosts that have responded in `sample`.
 async fn recorded(client: &Client, sample: &Sample) -> BTreeMap<String, Vec<proto::UsageSeries>> {
     let read = |host: &String| {
         let mut client = client.clone();

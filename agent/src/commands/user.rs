@@ -14,7 +14,6 @@ use blixard_daemon::config::Config;
 use blixard_model::limits;
 use blixard_model::types::{Address, UserName, UserRole, VmName};
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::duration::age;
 use blixard_sys::wall_clock::now;
 use clap::{Args, Subcommand};
@@ -140,7 +139,7 @@ async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) ->
         certificate: certificate.to_string(),
         password: password_hash(&password).to_string(),
     };
-    // An older agent would ignore a limit in `user`. With `limited_user` instead, it refuses the request.
+    // The API takes a user with a limit in a field of its own.
     if is_limited {
         request.limited_user = Some(user);
     } else {
@@ -149,15 +148,8 @@ async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) ->
 
     if let Err(refusal) = client.add_user(request).await {
         // After any other error, the user may have been added, so the file with their secrets is kept.
-        if matches!(
-            refusal.code(),
-            Code::InvalidArgument | Code::FailedPrecondition | Code::PermissionDenied | Code::Unimplemented
-        ) {
+        if matches!(refusal.code(), Code::InvalidArgument | Code::FailedPrecondition | Code::PermissionDenied) {
             let _ = fs::remove_file(&path);
-        }
-        // All arguments were validated above, so only the missing field can be invalid.
-        if is_limited && (refusal.code() == Code::InvalidArgument || is_outdated_agent(&refusal)) {
-            return Err(CliError::OutdatedAgent { what: "limit a user to VMs" });
         }
         return Err(CliError::Rpc(refusal));
     }

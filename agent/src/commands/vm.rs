@@ -19,7 +19,6 @@ use batch::{Batch, checked_names, checked_vms};
 use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
-use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::{InstanceState, VolumeState};
 use clap::Subcommand;
@@ -367,30 +366,17 @@ async fn measure(options: &ReadOptions, named: &[proto::Instance]) -> Result<Vec
 async fn measure_one(mut client: Client, instance: String) -> Result<proto::MeasureReply, String> {
     match tokio::time::timeout(MEASURE_TIMEOUT, client.measure(proto::MeasureRequest { instance })).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-            Err("this host's agent is older than the CLI; run `systemctl restart blixard`".to_owned())
-        }
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err(format!("timed out after {} s", MEASURE_TIMEOUT.as_secs())),
     }
 }
 
 async fn create(args: &CreateArgs) -> CliResult {
-    let spec = args.spec()?;
-    let json = spec.to_minimal_json();
+    let json = args.spec()?.to_minimal_json();
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let must = proto::Presence::Absent.into();
     let request = proto::PutVmRequest { name: args.name.to_string(), json, running: !args.stopped, must };
-    if let Err(refusal) = client.put_vm(request).await {
-        // Disk limits and this RPC belong to the same release.
-        let is_outdated = !spec.disk_limits.is_unlimited()
-            && client.who_am_i(proto::WhoAmIRequest {}).await.is_err_and(|status| is_outdated_agent(&status));
-        return Err(if is_outdated {
-            CliError::OutdatedAgent { what: "limit disk IO" }
-        } else {
-            CliError::Rpc(refusal)
-        });
-    }
+    client.put_vm(request).await.map_err(CliError::Rpc)?;
     let suffix = if args.stopped { " but not started" } else { "" };
     args.options.output.print_message(&format!("{} was created{suffix}", args.name))
 }

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::api::what_if_request::Change;
-use blixard_proto::compat::is_outdated_agent;
 use clap::Subcommand;
 
 use crate::client::connect;
@@ -110,9 +109,7 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
     };
 
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let reply = client.what_if(proto::WhatIfRequest { change: Some(change) }).await;
-    let reply =
-        reply.map_err(|status| if is_outdated_agent(&status) { CliError::NoPlan } else { CliError::Rpc(status) })?;
+    let reply = client.what_if(proto::WhatIfRequest { change: Some(change) }).await.map_err(CliError::Rpc)?;
     let proto::WhatIfReply { plan: outcome, survival: afterwards } = reply.into_inner();
     let outcome = outcome.unwrap_or_default();
 

@@ -1,7 +1,6 @@
 //! `blixard whoami`.
 
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use serde_json::json;
 
 use super::events::format_time;
@@ -13,13 +12,7 @@ use crate::output::wrap::hang;
 
 pub async fn whoami(options: &WriteOptions) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let reply = client.who_am_i(proto::WhoAmIRequest {}).await.map_err(|status| {
-        if is_outdated_agent(&status) {
-            CliError::OutdatedAgent { what: "show the user" }
-        } else {
-            CliError::Rpc(status)
-        }
-    })?;
+    let reply = client.who_am_i(proto::WhoAmIRequest {}).await.map_err(CliError::Rpc)?;
     let proto::WhoAmIReply { user, host } = reply.into_inner();
     let proto::User { name, role, expires, vms, .. } = user.unwrap_or_default();
     let expires = Some(expires).filter(|expires| *expires > 0);

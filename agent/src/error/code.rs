@@ -1,6 +1,7 @@
 //! The stable codes of CLI errors.
 
 use blixard_proto::client::{SocketError, is_transport_error, refusal_code};
+use blixard_proto::compat::is_outdated_agent;
 use tonic::Code;
 
 use super::{BackupError, CliError, NotLocal};
@@ -70,6 +71,7 @@ impl CliError {
         match self {
             Self::Connect(error) => connect_code(error),
             Self::Rpc(status) if is_transport_error(status) => ErrorCode::ConnectionLost,
+            Self::Rpc(status) if is_outdated_agent(status) => ErrorCode::Unsupported,
             Self::Rpc(status) => rpc_code(status.code()),
             Self::AgentStopped { .. } => ErrorCode::ConnectionLost,
             Self::Config(_) => ErrorCode::InvalidConfig,
@@ -102,11 +104,7 @@ impl CliError {
             Self::Fence(_) | Self::EndFence(_) => ErrorCode::FenceFailed,
             Self::User(_) => ErrorCode::IdentityFailed,
             Self::NoMoveTarget { .. } | Self::NoNotificationTargets { .. } => ErrorCode::FailedPrecondition,
-            Self::NoWebUi { .. }
-            | Self::OutdatedAgent { .. }
-            | Self::NoPlan
-            | Self::CannotCopy
-            | Self::CannotMigrate => ErrorCode::Unsupported,
+            Self::NoWebUi { .. } => ErrorCode::Unsupported,
             Self::NotConfirmed { .. } | Self::Declined { .. } => ErrorCode::NotConfirmed,
             Self::NotDrained { .. } => ErrorCode::Timeout,
             Self::Diverge(_) => ErrorCode::Unavailable,

@@ -307,7 +307,6 @@ struct PendingManifest {
 impl From<proto::StatusReply> for ClusterStatus {
     fn from(reply: proto::StatusReply) -> Self {
         let healthy = reply.is_healthy();
-        let problem_details = reply.all_problems();
         let cluster = reply.cluster.unwrap_or_default();
         Self {
             healthy,
@@ -315,7 +314,7 @@ impl From<proto::StatusReply> for ClusterStatus {
             survival: super::survival::json(reply.survival.as_ref()),
             services: super::services::json(&reply.services),
             volume_jobs: reply.volume_jobs.iter().map(super::volumes::job_json).collect(),
-            problem_details: problem_details.into_iter().map(Problem::from).collect(),
+            problem_details: reply.problem_details.into_iter().map(Problem::from).collect(),
             cluster: Cluster {
                 id: cluster.id,
                 leader: some(cluster.leader),

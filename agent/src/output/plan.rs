@@ -13,16 +13,9 @@ use super::wrap::fold;
 
 const INDENT: &str = "  ";
 
-/// Returns a heading and the indented plan. `None` stands for the plan of an agent that cannot compute one.
-pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
-    let heading = format!("Plan to {what}:");
-    let Some(plan) = plan else {
-        return section(
-            &heading,
-            ["warning: the agent is too old to predict which VMs stop or lose volumes".to_owned()],
-        );
-    };
-    with_heading(&heading, plan, width::stderr())
+/// Returns a heading and the indented plan.
+pub fn text(what: &str, plan: &OperationPlan) -> String {
+    with_heading(&format!("Plan to {what}:"), plan, width::stderr())
 }
 
 pub fn with_heading(heading: &str, plan: &OperationPlan, width: usize) -> String {

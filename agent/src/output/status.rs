@@ -96,14 +96,14 @@ fn instances(instances: &[proto::Instance], style: Style, width: usize) -> Strin
 }
 
 fn problems(reply: &proto::StatusReply, style: Style, width: usize) -> String {
-    let problems = reply.all_problems();
+    let problems = &reply.problem_details;
     let mut text = String::new();
     if !problems.is_empty() {
         let (title, colour) = if reply.is_healthy() { ("notices", Colour::Waiting) } else { ("problems", Colour::Bad) };
         let _ = writeln!(text, "\n{}", paint(title, colour, style.coloured));
     }
 
-    for ProblemGroup { cause: problem, effects } in reply.group_problems(&problems) {
+    for ProblemGroup { cause: problem, effects } in reply.group_problems(problems) {
         let colour = if problem.is_error() { Colour::Bad } else { Colour::Waiting };
         // Colour is added after wrapping, because escape sequences take no columns.
         let lines = wrap(&format!("{} {}: {}", problem.severity, problem.code, problem.message), 2, width);

@@ -15,7 +15,7 @@ pub fn lines(survival: &Survival) -> Vec<String> {
     survival.worst_first().take(MAX_HOSTS).map(Loss::line).chain(more).chain(survival.unknown_lines()).collect()
 }
 
-/// Returns null for an agent that does not know.
+/// Returns null if the response has no result of the check.
 pub fn json(survival: Option<&Survival>) -> Value {
     let outage =
         |Outage { instance, code, cause }: &Outage| json!({ "instance": instance, "code": code, "cause": cause });

@@ -9,7 +9,6 @@ use blixard_daemon::config::Config;
 use blixard_host::run_dir;
 use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::Availability;
 use blixard_sys::program::{self, Keep};
@@ -129,7 +128,6 @@ async fn await_disks(name: &str, client: &mut Client) {
         let drained_at = *drained_at.get_or_insert(status.cluster.as_ref().map_or(0, |cluster| cluster.applied));
         let progress = match client.read_log_progress(proto::ReadLogProgressRequest {}).await {
             Ok(progress) => progress.into_inner(),
-            Err(error) if is_outdated_agent(&error) => return,
             // An election may be under way.
             Err(_) => proto::ReadLogProgressReply::default(),
         };

@@ -31,11 +31,11 @@ async fn top_shows_recorded_disk_rates_and_sorts_by_them() {
     fixture.ok(&["apply", &fixture.manifest(&[("app", ""), ("db", ""), ("web", "")])]);
     fixture.ok(&["vm", "start", "app", "db", "web", "--wait"]);
     let current = Proxy::with_responses(&fixture.host, |rpc| (rpc == "ReadUsage").then(|| Ok(recorded_usage()))).await;
-    let older = Proxy::start(&fixture.host, &["ReadUsage"]).await;
+    let unrecorded = Proxy::start(&fixture.host, &["ReadUsage"]).await;
     let commands = [
         current.command(&["top", "--sort", "disk"]),
         current.command(&["top", "--sort", "name", "--json"]),
-        older.command(&["top"]),
+        unrecorded.command(&["top"]),
     ];
     let [text, json, unknown] = commands.map(spawn).map(|child| decode_output(&child.wait_with_output().unwrap()).1);
     assert!(row(&text, "alpha").ends_with(&["90", "MB/s", "500", "B/s", "42"]), "{text}");
@@ -55,9 +55,6 @@ async fn disk_limits_are_declared_and_shown() {
         runner("db-0")
     );
     let create: Vec<_> = line.split(' ').collect();
-    let older = Proxy::start(&fixture.host, &["PutVm", "WhoAmI"]).await;
-    let (_, _, err) = decode_output(&older.command(&create).output().unwrap());
-    assert!(err.contains("cannot limit disk IO: the agent is too old"), "{err}");
     assert_eq!(fixture.run(&line.replace("1G", "0").split(' ').collect::<Vec<_>>()).0, 2);
     fixture.ok(&create);
     assert!(fixture.ok(&["vm", "show", "db"]).contains("disk limits 1024 MiB/s, 200 IOPS\n"));

@@ -4,8 +4,7 @@ use blixard_testkit::agents::{Agent, Host};
 use serde_json::{Value, json};
 
 use super::agent_commands::{Fixture, row};
-use super::plans::proxy::Proxy;
-use super::{decode_output, run};
+use super::run;
 
 /// Starts a server and a worker. The server has the targets `file`, which creates the file `sent`, and `extra`.
 async fn start(extra: &str) -> ([Host; 2], [Agent; 2]) {
@@ -51,11 +50,8 @@ async fn a_failed_target_fails_the_test_and_different_targets_cause_a_warning() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_targets_an_unknown_host_and_an_older_agent_are_errors() {
+async fn missing_targets_and_an_unknown_host_are_errors() {
     let fixture = Fixture::start().await;
     assert!(fixture.fails(&["notify", "test"]).contains("hint: set services.blixard.notifications"));
     assert!(fixture.fails(&["notify", "test", "delta"]).contains("there is no node \"delta\""));
-    let older = Proxy::start(&fixture.host, &["TestNotifications"]).await;
-    let (code, out, _) = decode_output(&older.command(&["notify", "test"]).output().unwrap());
-    assert!(code == 1 && out.contains("the agent is too old"), "{out}");
 }

@@ -135,22 +135,13 @@ async fn a_command_that_would_be_refused_fails_before_it_asks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_without_plans_gets_no_request_from_a_dry_run_and_still_serves_the_commands() {
-    let (fixture, empty) = with_vms().await;
+async fn a_command_changes_nothing_if_the_agent_lacks_its_call() {
+    let (fixture, _) = with_vms().await;
     let proxy = Proxy::start(&fixture.host, &["PlanOperation"]).await;
     let before = audit_trail(&fixture);
-    for arguments in DESTRUCTIVE.map(|arguments| filled(arguments, &empty)) {
-        let (code, _, shown) = on_terminal(proxy.command(&[&arguments[..], &["--dry-run"]].concat()), "");
-        let expected = if arguments[0] == "apply" { (0, "db-0") } else { (1, "the agent is too old") };
-        assert!(code == expected.0 && shown.contains(expected.1), "{arguments:?}: {shown}");
-        let (code, _, shown) = on_terminal(proxy.command(&arguments), "n\n");
-        assert!(code == 1 && shown.contains(PROMPT), "{arguments:?}: {shown}");
-    }
+    let (code, _, shown) = on_terminal(proxy.command(&["vm", "rm", "mine", "--yes"]), "");
+    assert!(code == 1 && shown.contains("the agent is too old"), "{shown}");
     assert_eq!(audit_trail(&fixture), before);
-    assert_eq!(on_terminal(proxy.command(&["vm", "rm", "mine"]), "y\n").0, 0);
-    assert!(proxy.command(&["node", "drain", "alpha", "--no-wait"]).output().unwrap().status.success());
-    let sent = proto::SetAvailabilityRequest::decode(&*proxy.last("SetAvailability")).unwrap();
-    assert_eq!(sent.accepted_downtime, None, "no plan was shown");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,7 +21,7 @@ use super::Server;
 
 /// Fetches a runner into a host's Nix store.
 pub trait RunnerFetcher: Send + Sync {
-    /// Completes with false if the fetch has failed. An agent that is too old for the request counts as a success.
+    /// Completes with false if the fetch has failed.
     fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, bool>;
 }
 

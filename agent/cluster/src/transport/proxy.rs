@@ -2,7 +2,6 @@
 //! host of an instance.
 
 use blixard_model::types::NodeId;
-use blixard_proto::compat::RUNS_OLDER_AGENT;
 use blixard_sys::error_chain;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -15,8 +14,7 @@ use super::replay_body::ReplayBody;
 pub(super) const API_PATHS: &str = "/blixard.api.v1.";
 /// Path prefix of the API's RPCs.
 pub const API: &str = "/blixard.api.v1.Api/";
-/// Path prefix of the same RPCs when the receiving host must serve them itself and not proxy them. Older agents respond
-/// with `Unimplemented`.
+/// Path prefix of the same RPCs when the receiving host must serve them itself and not proxy them.
 const HOST: &str = "/blixard.api.v1.Host/";
 /// Response header that says that this server did not process the request, so the caller should try another.
 pub const NOT_HERE: &str = "blixard-not-here";
@@ -36,7 +34,7 @@ pub enum ProxyError {
     NotSent { to: NodeId, reason: String },
     #[error("host {to} did not respond to the request: {reason}")]
     NoResponse { to: NodeId, reason: String },
-    #[error("host {to} {RUNS_OLDER_AGENT}, which does not support this request; upgrade that host")]
+    #[error("host {to} runs an older Blixard, which does not support this request; upgrade that host")]
     Unimplemented { to: NodeId },
 }
 

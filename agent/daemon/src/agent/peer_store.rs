@@ -7,7 +7,6 @@ use blixard_host::nix::{self, Archives, PeerFuture};
 use blixard_model::types::{InstanceId, NodeName, StorePath};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{BringRunnerRequest, ExplainRequest, Freshness, ReadStoreRequest, StatusRequest};
-use blixard_proto::compat::is_outdated_agent;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tonic::{Code, Status};
@@ -37,7 +36,7 @@ impl RunnerFetcher for PeerStore {
             let fetched = async { api.bring_runner(request).await?.into_inner().message().await };
             let Err(error) = fetched.await else { return true };
             tracing::warn!(%host, error = error_message(&error), "cannot prefetch a runner");
-            is_outdated_agent(&error)
+            false
         }
         .boxed()
     }

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use blixard_cluster::server::Handle;
 use blixard_host::inventory::huge_page_pool_mib;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, GuestRunners, Units};
-use blixard_model::command::{IMAGE_DIGESTS_SINCE, RunnerInventory, RunnersDigest};
-use blixard_model::types::{Level, NodeName, StorePath};
+use blixard_model::command::{RunnerInventory, RunnersDigest};
+use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::error_chain;
@@ -65,17 +65,16 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
 
     loop {
         let Ok(digest) = handle.read(|state, _| state.runners_digest()) else { return };
-        let level = handle.registered_level();
         let is_settled = match api.list_guest_runners(request.clone()).await.map(tonic::Response::into_inner) {
-            Ok(listing) => tracker.update(&listing, digest, level).await,
-            // Without a server, or with an older one, the roots and the inventory stay as they are.
-            Err(status) => blixard_proto::compat::is_outdated_agent(&status),
+            Ok(listing) => tracker.update(&listing, digest).await,
+            // Without a server, the roots and the inventory stay as they are.
+            Err(_) => false,
         };
 
         let earliest = Instant::now() + MIN_INTERVAL;
         tokio::select! {
             () = tokio::time::sleep(if is_settled { POLL_INTERVAL } else { FAST_POLL_INTERVAL }) => {}
-            () = other_runners(&handle, digest, level) => {}
+            () = other_runners(&handle, digest) => {}
             Some(tried) = tracker.fetching.join_next() => {
                 tracker.retries.record(tried.unwrap_or_default(), Instant::now());
             }
@@ -101,16 +100,10 @@ impl<U: Units> RunnerTracker<U> {
     /// Keeps the listed runners, fetches the missing ones, and publishes the outputs. `digest` is from the local state.
     ///
     /// Returns whether the result is settled, so that the next listing can wait for the normal poll interval.
-    async fn update(
-        &mut self,
-        listing: &proto::ListGuestRunnersReply,
-        digest: Option<RunnersDigest>,
-        level: Level,
-    ) -> bool {
+    async fn update(&mut self, listing: &proto::ListGuestRunnersReply, digest: RunnersDigest) -> bool {
         let Some(absent) = keep(self.units.as_ref(), listing).await else { return false };
 
-        let lists_runners = listing.digest.is_some() || digest.is_none();
-        let listed = if lists_runners { Some(&listing.runners[..]) } else { None };
+        let listed = listing.digest.map(|_| &listing.runners[..]);
         publish(&self.outputs.withheld_mib, self.huge_pages.withheld_mib(huge_page_pool_mib(), listed));
 
         let missing = missing(listing, &absent);
@@ -120,9 +113,7 @@ impl<U: Units> RunnerTracker<U> {
         }
 
         let mut inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
-        if level >= IMAGE_DIGESTS_SINCE
-            && let Some(inventory) = &mut inventory
-        {
+        if let Some(inventory) = &mut inventory {
             inventory.images = self.images.digests(&listing.runners, &absent).await;
         }
 
@@ -141,7 +132,7 @@ impl<U: Units> RunnerTracker<U> {
         publish(&self.outputs.inventory, Some(inventory.unwrap_or_default()));
         publish(&self.outputs.problems, problems);
 
-        let is_current = listing.digest.is_none() || listing.digest.map(RunnersDigest) == digest;
+        let is_current = listing.digest.is_none_or(|listed| RunnersDigest(listed) == digest);
         let awaits_runner = self.fetching.is_empty() && missing.iter().any(|one| one.is_unavailable);
         is_current && !awaits_runner && !lacks_bridge
     }
@@ -163,11 +154,10 @@ fn publish<T: PartialEq>(sender: &watch::Sender<T>, latest: T) {
     sender.send_if_modified(|known| std::mem::replace(known, latest) != *known);
 }
 
-/// Waits until the declared runners differ from `known`, the feature level rises, or the node stops.
-async fn other_runners(handle: &Handle, known: Option<RunnersDigest>, level: Level) {
+/// Waits until the declared runners differ from `known`, or the node stops.
+async fn other_runners(handle: &Handle, known: RunnersDigest) {
     let mut changes = handle.changes();
-    while handle.read(|state, _| state.runners_digest() == known).unwrap_or(false) && handle.registered_level() == level
-    {
+    while handle.read(|state, _| state.runners_digest() == known).unwrap_or(false) {
         if changes.changed().await.is_err() {
             return std::future::pending().await;
         }

@@ -6,7 +6,6 @@ use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
 use blixard_model::types::{NodeId, TokenId};
 use blixard_proto::api as proto;
-use blixard_proto::compat::ABOUT_TO_BE_PLACED;
 use blixard_proto::state::TokenState;
 
 mod addresses;
@@ -148,7 +147,7 @@ fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> 
         return reason.to_owned();
     }
     if is_about_to_be_placed(state, verdicts) {
-        return ABOUT_TO_BE_PLACED.to_owned();
+        return "about to be placed".to_owned();
     }
     if let Some((_, Some(blocked))) = verdicts.iter().find(|(_, unfit)| matches!(unfit, Some(UnfitReason::Blocked(_))))
     {

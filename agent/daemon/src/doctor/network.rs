@@ -1,7 +1,5 @@
 //! Checks for host settings that can silently break VM networking: the firewall, anti-spoofing rules, tunnels and
 //! macvtaps.
-//!
-//! Older agents do not report these facts, and get no findings.
 
 use blixard_proto::api as proto;
 

@@ -1,4 +1,4 @@
-//! The check of the relay, which copies volumes between hosts. Older agents have none, and get no findings.
+//! The check of the relay, which copies volumes between hosts.
 
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;

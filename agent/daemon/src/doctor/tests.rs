@@ -157,5 +157,5 @@ fn a_slow_response_is_not_mistaken_for_clock_skew() {
 fn a_host_that_is_not_examined_is_a_finding() {
     let refused = |status| failing_checks(Err((healthy("gamma").node, status)), Vec::new());
     assert_eq!(refused(Status::unavailable("silent")), [("ports", Fault)]);
-    assert_eq!(refused(Status::failed_precondition("gamma runs an older Blixard")), [("versions", Warning)]);
+    assert_eq!(refused(Status::deadline_exceeded("slow")), [("fsync", Fault)]);
 }

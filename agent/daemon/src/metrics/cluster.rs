@@ -54,7 +54,7 @@ impl ClusterMetrics {
 
     /// Records a sample for every code, so that a series exists before its first problem.
     fn record_problems(&self, scrape: &mut Scrape) {
-        let problems = self.status.all_problems();
+        let problems = &self.status.problem_details;
         // Without a status, the problems are unknown, so a count of zero would be false.
         let codes = if self.status.cluster.is_some() { ProblemCode::ALL } else { &[] };
         scrape

@@ -226,8 +226,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::SavedFilesTooLarge
         | Code::TaskStuck
         | Code::TaskClockSkew
-        | Code::NotificationFailed
-        | Code::Unclassified => Class::Fault,
+        | Code::NotificationFailed => Class::Fault,
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use blixard_cluster::server::Handle;
 use blixard_model::types::NodeName;
 use blixard_proto::api::{Problem, TestNotificationsRequest};
-use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ErrorText;
 
@@ -15,7 +14,7 @@ use super::alerts::{Alert, Key, Urgency};
 use super::ledger::Ledger;
 use super::tracker::{Observation, Tracker};
 use crate::api::view::suspension;
-use crate::api::{Service, rebooted_without_quorum};
+use crate::api::{Service, unregistered_reboot};
 use crate::config::notifications::{HEARTBEAT, Notifications};
 
 /// The interval at which a host checks that the leader has targets, and the timeout for that.
@@ -99,7 +98,6 @@ impl LocalWatch {
         let has_targets =
             match tokio::time::timeout(LEADER_CHECK_TIMEOUT, api.client().test_notifications(request)).await {
                 Ok(Ok(reply)) => reply.into_inner().results.iter().any(|listed| listed.target != HEARTBEAT),
-                Ok(Err(status)) if is_outdated_agent(&status) => false,
                 Ok(Err(_)) | Err(_) => return,
             };
         self.mute_leader = (!has_targets).then_some(leader);
@@ -112,7 +110,7 @@ fn no_quorum(host: &NodeName, handle: &Handle, api: &Service) -> Problem {
     let unreachable = handle.unreachable_servers();
     let names = handle.read(|state, _| unreachable.iter().map(|node| state.name_of(*node)).collect::<Vec<_>>());
     facts.extend(names.unwrap_or_default().iter().map(|name| format!("{name} is unreachable")));
-    if matches!(rebooted_without_quorum(api, handle), Ok(Some(_))) {
+    if matches!(unregistered_reboot(api, handle), Ok(Some(_))) {
         facts.push(format!("{host} has rebooted, and runs no VM until the quorum returns"));
     }
     let suspended = api.suspension().borrow().clone();

@@ -76,7 +76,6 @@ impl Tracker {
     /// Queues the messages that are due.
     pub fn step(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
         self.forget_restarts_on_reported_hosts(ledger);
-        complete_keys(ledger, &seen.alerts);
         self.resolve(ledger, seen);
         self.update_waiting(ledger, seen);
         while let Some(key) = self.next_due(seen) {
@@ -232,19 +231,6 @@ impl Tracker {
         let has_lost_primary = due.is(ProblemCode::PrimaryLost)
             && self.waiting.contains_key(&Key { code: due.code.clone(), ..key.clone() });
         due.is(ProblemCode::HostUnreachable) || has_lost_primary
-    }
-}
-
-/// Restores the reporters and resources of the open problems, which a released server drops from the ledger.
-fn complete_keys(ledger: &mut Ledger, alerts: &BTreeMap<Key, Alert>) {
-    for key in alerts.keys().filter(|key| !key.reporter.is_empty()) {
-        let released = Key { resource: String::new(), reporter: String::new(), ..key.clone() };
-        if let Some(incident) = ledger.incidents.iter_mut().find(|incident| incident.keys.contains(&released))
-            && !alerts.contains_key(&released)
-        {
-            incident.keys.remove(&released);
-            incident.keys.insert(key.clone());
-        }
     }
 }
 

@@ -15,31 +15,23 @@ pub fn planning(spec: &proto::VolumeJobSpec) -> proto::VolumeJobSpec {
     proto::VolumeJobSpec { operation: operation.to_string(), ..spec.clone() }
 }
 
-/// Adds what `spec` does on `host`, according to the job that has `planned` it. An earlier release cannot plan.
-pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: Option<&proto::VolumeJob>) {
-    let found = planned.map(|job| job.message.as_str());
+/// Adds what `spec` does on `host`, according to the job that has `planned` it.
+pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: &proto::VolumeJob) {
     match spec.operation() {
-        Some(VolumeOperation::Reseed) => add_replacement(plan, host, spec, &spec.name, found.unwrap_or("its source")),
-        Some(VolumeOperation::RestoreCopy) => {
-            add_replacement(plan, host, spec, found.unwrap_or("its volumes"), &spec.name);
-        }
+        Some(VolumeOperation::Reseed) => add_replacement(plan, host, spec, &spec.name, &planned.message),
+        Some(VolumeOperation::RestoreCopy) => add_replacement(plan, host, spec, &planned.message, &spec.name),
         _ => add_restore(plan, host, spec, planned),
     }
 }
 
 /// Adds the return to a backup or a snapshot, with its warnings and the data that it discards.
-fn add_restore(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: Option<&proto::VolumeJob>) {
-    let source = match planned {
-        Some(job) => job.backups.last().map_or(Source::CurrentVolumes, Source::Backup),
-        None => Source::Unknown,
-    };
+fn add_restore(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: &proto::VolumeJob) {
+    let source = planned.backups.last().map_or(Source::CurrentVolumes, Source::Backup);
 
     if let Source::Backup(backup) = source {
         add_backup_warnings(plan, backup);
     }
-    if let Some(job) = planned {
-        plan.warnings.extend_from_slice(&job.warnings);
-    }
+    plan.warnings.extend_from_slice(&planned.warnings);
 
     if spec.replace == Some(true) {
         plan.destructive = true;
@@ -62,8 +54,6 @@ enum Source<'a> {
     Backup(&'a proto::VolumeBackup),
     /// The VM keeps its volumes, because the update that is undone has not used them.
     CurrentVolumes,
-    /// The host's agent is too old to plan.
-    Unknown,
 }
 
 /// Returns the text of a step: where the data comes from, and what happens to the VM.
@@ -75,10 +65,6 @@ fn describe_restore(spec: &proto::VolumeJobSpec, source: Source<'_>) -> String {
             format!("from {noun} {}, made on {} at {}", backup.name, backup.host, copy_date(backup.created_at))
         }
         Source::CurrentVolumes => "keeps its volumes, which the update has not used".to_owned(),
-        Source::Unknown if spec.name.is_empty() => {
-            format!("from the {noun} that its host chooses; its agent is too old to say which")
-        }
-        Source::Unknown => format!("from {noun} {}", spec.name),
     };
 
     if !spec.restore_as.is_empty() {
@@ -88,7 +74,7 @@ fn describe_restore(spec: &proto::VolumeJobSpec, source: Source<'_>) -> String {
     } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {
         let restart = match source {
             Source::CurrentVolumes => "with a restart unless it still runs that",
-            Source::Backup(_) | Source::Unknown => "with a restart",
+            Source::Backup(_) => "with a restart",
         };
         format!("{origin}; returns to its previous configuration, {restart}")
     } else {
@@ -131,7 +117,8 @@ mod tests {
                 ..proto::VolumeJobSpec::new(VolumeOperation::Rollback, &"db-0")
             };
             let mut plan = OperationPlan::default();
-            add_step(&mut plan, "alpha", &spec, None);
+            let planned = proto::VolumeJob { backups: vec![proto::VolumeBackup::default()], ..<_>::default() };
+            add_step(&mut plan, "alpha", &spec, &planned);
             assert_eq!(plan.destructive, replace);
             assert_eq!(plan.steps[0].instance, "staging-0");
             assert_eq!(plan.notes.concat().contains("staging-0 loses"), replace);

@@ -186,7 +186,7 @@ async fn force_off(api: &AuthenticatedApi, vm: String) -> Result<(), Status> {
 /// Prefetches the runner on the target host before the instance is stopped, like `blixard vm move`.
 async fn move_instance(api: &AuthenticatedApi, instance: String, to: String) -> Result<(), Status> {
     let runner = details::explain(api, &instance).await?.instance.unwrap_or_default().runner;
-    // If the target is unreachable or too old, skip the prefetch and let the move decide.
+    // If the target is unreachable, skip the prefetch and let the move decide.
     if let Ok(response) = api.client().bring_runner(proto::BringRunnerRequest { host: to.clone(), runner }).await {
         response.into_inner().message().await?;
     }

@@ -1,4 +1,4 @@
-//! Events as sentences. They are made from the API's fields, so they also cover the events of an older server.
+//! Events as sentences.
 
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;

@@ -44,8 +44,6 @@ struct StatusUpdate<'a> {
     /// The maximum time until the next status read. The web UI warns if no update arrives.
     next_ms: u128,
     cluster: &'a Option<proto::Cluster>,
-    /// The first errors as lines, for a tab that an older agent has served.
-    problems: &'a [String],
     /// The first problems, errors before notices.
     problem_details: &'a [proto::Problem],
     /// The same problems, by cause.
@@ -118,12 +116,11 @@ async fn next(
     let before = before.unwrap_or_default();
     let mut status = api.client().status(request).await?.into_inner();
 
-    let mut problems = status.all_problems();
+    let mut problems = status.problem_details.clone();
     problems.truncate(MAX_PROBLEMS);
     for problem in &mut problems {
         shorten(&mut problem.message);
     }
-    status.problems.iter_mut().for_each(shorten);
     for instance in &mut status.instances {
         shorten(&mut instance.reason);
         // Store hashes compress badly, and only the detail view shows them.
@@ -134,7 +131,6 @@ async fn next(
         now: now().0,
         next_ms: (poll_delay(&status) + IDLE_INTERVAL).as_millis(),
         cluster: &status.cluster,
-        problems: &status.problems[..status.problems.len().min(MAX_PROBLEMS)],
         problem_details: &problems,
         problem_groups: status.group_problems(&problems),
         problem_count: status.problems.len(),

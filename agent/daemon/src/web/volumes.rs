@@ -98,7 +98,7 @@ async fn finish(api: &AuthenticatedApi, mut job: proto::VolumeJob) -> Result<pro
 pub(super) async fn plan(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result<OperationPlan, Status> {
     let planned = finish(api, start(api, planning(spec)).await?).await?;
     let mut plan = OperationPlan::default();
-    add_step(&mut plan, &planned.host, spec, Some(&planned));
+    add_step(&mut plan, &planned.host, spec, &planned);
     Ok(plan)
 }
 

@@ -72,9 +72,6 @@ states! {
 }
 
 impl VolumeOperation {
-    /// The text with which every release refuses an operation of a later one.
-    pub const UNKNOWN: &str = "unknown volume operation";
-
     /// Returns whether the operation works on a backup target, as opposed to the host's snapshots.
     pub fn uses_target(self) -> bool {
         match self {

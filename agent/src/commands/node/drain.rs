@@ -17,7 +17,7 @@ use super::set_availability;
 use super::volume_work::VolumeWork;
 use crate::client::wait::{WaitState, watch, watch_with_meter};
 use crate::client::{Client, connect};
-use crate::confirm::{ConfirmOptions, Confirmed};
+use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::{LiveOptions, OutputFormat, WaitByDefault, WriteOptions};
 use crate::output::migrations;
@@ -76,9 +76,8 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
     let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
         return Ok(ExitCode::SUCCESS);
     };
-    plan.check_support(*with_volumes, *live)?;
 
-    request.accepted_downtime = plan.accepted_downtime();
+    request.accepted_downtime = Some(plan.accepted_downtime());
     client.set_availability(request).await.map_err(CliError::Rpc)?;
 
     if !wait.waits() {
@@ -88,7 +87,7 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
 }
 
 /// Shows the progress of a drain until the host is empty. `--timeout` counts from the last progress of any copy.
-async fn wait_until_drained(client: Client, args: &DrainArgs, plan: &Confirmed) -> CliResult {
+async fn wait_until_drained(client: Client, args: &DrainArgs, plan: &proto::OperationPlan) -> CliResult {
     let DrainArgs { name, timeout, options, .. } = args;
     let work = RefCell::new(VolumeWork::default());
     let progressed_at = Cell::new(Instant::now());
@@ -164,11 +163,11 @@ async fn wait_for_quorum(socket: &Path) -> Result<(), CliError> {
 
 /// Returns the final message of a drain. It names all VMs with a pending instance, whichever host that was on.
 /// `plan` is `None` for the drain of a host that is shutting down.
-fn drain_summary(name: &NodeName, plan: Option<&Confirmed>, status: &proto::StatusReply) -> String {
+fn drain_summary(name: &NodeName, plan: Option<&proto::OperationPlan>, status: &proto::StatusReply) -> String {
     // Several instances can be about to be placed although only some of them fit.
     let is_down = |instance: &&proto::Instance| {
         instance.state() == Some(InstanceState::Pending)
-            && (!instance.is_about_to_be_placed() || plan.is_some_and(|plan| plan.leaves_down(&instance.name)))
+            && (!instance.about_to_be_placed() || plan.is_some_and(|plan| plan.leaves_down(&instance.name)))
     };
     let down = status.instances.iter().filter(is_down);
     let vms = Vec::from_iter(down.clone().map(|instance| instance.vm.as_str()).collect::<BTreeSet<_>>()).join(", ");
@@ -263,7 +262,7 @@ pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusRe
 /// Returns whether an instance has stopped but still needs `host`, which has its volumes. It does so until its standby
 /// has closed a complete copy.
 fn awaits_copy_from(host: &str, instance: &proto::Instance) -> bool {
-    let is_swapping = instance.standby.is_some() && instance.is_about_to_be_placed();
+    let is_swapping = instance.standby.is_some() && instance.about_to_be_placed();
     instance.node.is_empty() && instance.volumes_host == host && (is_moving_volumes(instance) || is_swapping)
 }
 
@@ -281,7 +280,7 @@ fn why_remaining(instance: &proto::Instance, host: &str, status: &proto::StatusR
         return stuck.line();
     }
 
-    if instance.is_about_to_be_placed() && !is_moving_volumes(instance) {
+    if instance.about_to_be_placed() && !is_moving_volumes(instance) {
         return format!(
             "{name} is down until its standby has synced and closed its copy; `blixard node uncordon {host}` starts it again"
         );

@@ -3,11 +3,9 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use blixard_host::task_output::MAX_BYTES;
 use blixard_proto::api::{self as proto, TaskOutputEnd};
-use blixard_proto::compat::is_outdated_agent;
 
 use super::wait::{Outage, find_with_retry};
 use crate::client::Client;
@@ -18,8 +16,6 @@ use crate::output::json;
 use crate::output::stdout::{write_out, write_verbatim};
 use crate::output::terminal::sanitise;
 
-/// How long a task's output may take to reach the journal after the task exits.
-const JOURNAL_DELAY: Duration = Duration::from_millis(500);
 /// The length at which `task logs` splits a line, as the journal does.
 const MAX_LINE_BYTES: usize = 48 << 10;
 
@@ -54,8 +50,6 @@ pub enum Streamed {
     Lost(LostOutput),
     /// The reader of this command's output has gone.
     Closed,
-    /// An agent on the route is too old to serve recordings.
-    Unsupported,
 }
 
 fn request(task: &proto::Task, wait: bool) -> proto::ReadTaskOutputRequest {
@@ -74,7 +68,6 @@ pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn(
     loop {
         let reply = match client.read_task_output(request.clone()).await {
             Ok(reply) => reply.into_inner(),
-            Err(status) if is_outdated_agent(&status) => return Ok(Streamed::Unsupported),
             Err(status) => {
                 let error = CliError::Rpc(status);
                 if error.is_unreachable() && find_with_retry(client, &task.name).await?.exit.is_empty() {
@@ -144,10 +137,7 @@ pub async fn print_logs(client: &mut Client, task: &proto::Task, output: OutputF
     let mut request = request(task, false);
     let mut lines = Lines::default();
     let end = loop {
-        let reply = match client.read_task_output(request.clone()).await {
-            Err(status) if is_outdated_agent(&status) => return print_journal(client, task, output).await,
-            reply => reply.map_err(CliError::Rpc)?.into_inner(),
-        };
+        let reply = client.read_task_output(request.clone()).await.map_err(CliError::Rpc)?.into_inner();
         let has_nothing = request.offset == 0 && reply.chunks.is_empty();
         if has_nothing && matches!(reply.end(), TaskOutputEnd::Missing | TaskOutputEnd::Open) {
             return print_journal(client, task, output).await;
@@ -200,12 +190,6 @@ impl Lines {
 fn log_line(at: u64, line: &[u8]) -> proto::LogLine {
     let text = String::from_utf8_lossy(line).trim_end_matches(['\r', '\n']).to_owned();
     proto::LogLine { at, text, ..proto::LogLine::default() }
-}
-
-/// Prints the journal's lines of a task that has just finished.
-pub async fn print_finished_journal(client: &mut Client, task: &proto::Task) -> CliResult {
-    tokio::time::sleep(JOURNAL_DELAY).await;
-    print_journal(client, task, OutputFormat { json: false }).await
 }
 
 async fn print_journal(client: &mut Client, task: &proto::Task, output: OutputFormat) -> CliResult {

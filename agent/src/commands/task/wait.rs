@@ -67,7 +67,7 @@ async fn wait_for(client: &mut Client, name: &str, until: Until) -> Result<proto
         if !task.exit.is_empty() || (until == Until::Running && task.state() == Some(TaskState::Running)) {
             return Ok(task);
         }
-        let is_about_to_run = task.reason.is_empty() || task.is_about_to_be_placed();
+        let is_about_to_run = task.reason.is_empty() || task.about_to_be_placed();
         if !is_about_to_run && task.reason != last_reason {
             eprintln!("{name} is pending: {}", escape(&task.reason));
             last_reason = task.reason;
@@ -139,10 +139,6 @@ async fn follow(client: &mut Client, mut name: String, mut retries: u32, on_outp
 
     let task = wait_for(client, &name, Until::Finished).await?;
     match streamed {
-        Streamed::Unsupported => {
-            let _ = output::print_finished_journal(client, &task).await?;
-            eprintln!("warning: the output of {name} is from the journal and may be incomplete: an agent is too old");
-        }
         // A task without an exit status may never have started, so its missing recording is not an error.
         Streamed::Lost(LostOutput::Missing) if task.status.is_none() => {}
         Streamed::Lost(lost) => {

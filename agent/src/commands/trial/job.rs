@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use blixard_daemon::volume_jobs::JobId;
 use blixard_daemon::volume_jobs::host::substitute;
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::state::VolumeOperation;
 
 use crate::client::connect;
@@ -34,14 +33,8 @@ pub async fn plan(
     operation: VolumeOperation,
     options: &WriteOptions,
 ) -> Result<Vec<PlannedJob>, CliError> {
-    let reply = connect(options.path()).await.map_err(CliError::Connect)?.plan_trials(request).await;
-    let reply = reply.map_err(|status| {
-        if is_outdated_agent(&status) {
-            CliError::OutdatedAgent { what: "boot a test copy" }
-        } else {
-            CliError::Rpc(status)
-        }
-    })?;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let reply = client.plan_trials(request).await.map_err(CliError::Rpc)?;
     let mut jobs = Vec::new();
     for proto::TrialPlan { instance, host, spec, spare_host } in reply.into_inner().plans {
         let host = if host.is_empty() { substitute(&stale_status(options).await?) } else { host };
@@ -82,9 +75,6 @@ impl<'a> TrialJob<'a> {
         };
         unstarted.job = match start.await {
             Ok(job) => job.into_inner(),
-            Err(error) if error.is_unknown_job() => {
-                failed(unstarted.job, &CliError::OutdatedAgent { what: "boot a test copy on its host" })
-            }
             Err(error) if error.is_denied() => return Err(error),
             Err(error) => failed(unstarted.job, &error),
         };

@@ -4,7 +4,6 @@ use std::process::ExitCode;
 
 use blixard_core::predict::reach::{Traffic, Verdict};
 use blixard_proto::api as proto;
-use blixard_proto::compat::is_outdated_agent;
 use clap::Args;
 use serde_json::json;
 
@@ -30,7 +29,8 @@ pub struct ReachArgs {
 pub async fn reach(ReachArgs { from, to, traffic, options }: ReachArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ReachRequest { from, to, traffic: traffic.to_string(), freshness: options.freshness().into() };
-    let proto::ReachReply { verdict, paths, warnings } = client.reach(request).await.map_err(rpc_error)?.into_inner();
+    let proto::ReachReply { verdict, paths, warnings } =
+        client.reach(request).await.map_err(CliError::Rpc)?.into_inner();
     let mut text = String::new();
     for proto::ReachPath { from, to, traffic, verdict, steps } in &paths {
         text += &wrap(&format!("{verdict}: {from} → {to} on {traffic}"), 0, width::stdout());
@@ -44,7 +44,7 @@ pub async fn reach(ReachArgs { from, to, traffic, options }: ReachArgs) -> CliRe
 pub async fn show(options: &ReadOptions, name: &str) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ReadFirewallRequest { vm: name.to_owned(), freshness: options.freshness().into() };
-    let reply = client.read_firewall(request).await.map_err(rpc_error)?.into_inner();
+    let reply = client.read_firewall(request).await.map_err(CliError::Rpc)?.into_inner();
     let rows = reply
         .rules
         .iter()
@@ -61,12 +61,4 @@ pub async fn show(options: &ReadOptions, name: &str) -> CliResult {
 fn with_warnings(mut text: String, warnings: &[String]) -> String {
     text.extend(warnings.iter().map(|warning| wrap(&format!("warning: {warning}"), 0, width::stdout())));
     text.trim_end().to_owned()
-}
-
-fn rpc_error(status: tonic::Status) -> CliError {
-    if is_outdated_agent(&status) {
-        CliError::OutdatedAgent { what: "read the firewalls" }
-    } else {
-        CliError::Rpc(status)
-    }
 }

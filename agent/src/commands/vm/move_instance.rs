@@ -162,13 +162,6 @@ async fn prepare(
     found: &proto::Instance,
 ) -> Result<PreparedMove, CliError> {
     let MoveArgs { to, live, bandwidth_mib, abandon_volumes, force, confirm, options, .. } = args;
-    if found.disk_mib > 0 && !abandon_volumes && found.is_from_outdated_agent() {
-        return Err(CliError::CannotCopy);
-    }
-    if live.insists() && found.is_from_outdated_agent() {
-        return Err(CliError::CannotMigrate);
-    }
-
     let to = if let Some(to) = to {
         to.to_string()
     } else {

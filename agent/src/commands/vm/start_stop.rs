@@ -159,7 +159,7 @@ fn start_progress(vm: &VmName, instances: &[&proto::Instance], restarts: &mut In
         let command = match instance.state() {
             Some(InstanceState::Running) => continue,
             Some(InstanceState::Paused) => "vm resume",
-            Some(InstanceState::Pending) if !instance.is_about_to_be_placed() => "explain",
+            Some(InstanceState::Pending) if !instance.about_to_be_placed() => "explain",
             Some(InstanceState::Stopped | InstanceState::Failed) => "logs",
             Some(InstanceState::Starting) if instance.restarts > initial => {
                 let shown = describe(instance);

@@ -27,9 +27,7 @@ async fn all_jobs(client: &mut Client) -> Result<Vec<proto::VolumeJob>, CliError
     for (host, reply) in hosts.iter().zip(join_all(hosts.iter().map(ask)).await) {
         match reply {
             Some(reply) => jobs.extend(reply.into_inner().jobs),
-            None => {
-                eprintln!("warning: the jobs of {} are unknown: it is unreachable, or its agent is too old", host.name);
-            }
+            None => eprintln!("warning: the jobs of {} are unknown: it is unreachable", host.name),
         }
     }
     jobs.sort_by_key(|job| job.started_at);

@@ -101,7 +101,7 @@ fn placement(explained: &proto::Explained, instance: &proto::Instance) -> String
     text + &verdicts(explained, "also eligible")
 }
 
-/// Lists the hosts, each as `eligible` or with its reasons. An older agent sends one reason and no remedy.
+/// Lists the hosts, each as `eligible` or with its reasons.
 fn verdicts(explained: &proto::Explained, eligible: &str) -> String {
     let mut text = String::new();
     let mut verdicts: Vec<_> = explained.verdicts.iter().collect();

@@ -152,24 +152,19 @@ async fn a_limited_user_operates_only_their_own_vms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn neither_an_admin_nor_a_user_of_an_older_agent_is_added_with_a_limit() {
+async fn an_admin_is_not_added_with_a_limit() {
     let fixture = Fixture::start().await;
     let file = fixture.host.dir.path().join("ann.pem");
     let add = |role| ["user", "add", "ann", "--role", role, "--vm", "web", "--out", file.to_str().unwrap()];
     assert!(fixture.fails(&add("admin")).contains("cannot limit an admin"));
-    // An older agent finds no role in a request without `user`.
-    let older = Proxy::with_responses(&fixture.host, |rpc| match rpc {
-        "AddUser" => Some(Err(tonic::Status::invalid_argument("invalid role"))),
-        "WhoAmI" => Some(Err(tonic::Status::unimplemented(""))),
-        _ => None,
+    let refusing = Proxy::with_responses(&fixture.host, |rpc| {
+        (rpc == "AddUser").then(|| Err(tonic::Status::failed_precondition("refused")))
     });
-    let older = older.await;
-    for command in [&add("viewer")[..], &["whoami"]] {
-        let (code, _, err) = decode_output(&older.command(command).output().unwrap());
-        assert!(code == 1 && err.contains("the agent is too old"), "{err}");
-    }
+    let refusing = refusing.await;
+    assert!(!refusing.command(&add("viewer")).output().unwrap().status.success());
     assert!(!file.exists());
-    let mut request = proto::AddUserRequest::decode(older.last("AddUser")).unwrap();
+
+    let mut request = proto::AddUserRequest::decode(refusing.last("AddUser")).unwrap();
     assert_eq!(request.user, None);
     request.limited_user.as_mut().unwrap().role = "admin".to_owned();
     let refusal = fixture.agent.client().await.add_user(request).await.unwrap_err();

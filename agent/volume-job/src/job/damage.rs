@@ -67,8 +67,8 @@ impl Job {
         Ok(warnings)
     }
 
-    /// Starts the job that tells `host` of the damage. Returns a warning if that fails, unless the host does not
-    /// support it.
+    /// Starts the job that tells `host` of the damage. Returns a warning if that fails, unless the host lacks the
+    /// target.
     fn notify_host(&self, host: &str, spec: proto::VolumeJobSpec) -> Option<String> {
         match self.cluster.start_job(host, spec) {
             Err(error) if !error.is_unsupported_job() => {

@@ -104,7 +104,7 @@ impl RepositoryJob<'_> {
         self.config.backups.restic.as_ref()?.shared_name()
     }
 
-    /// Returns `None` if `host` has no or another repository, or runs a release without this operation.
+    /// Returns `None` if `host` has no or another repository.
     fn start_on(&self, host: &str, operation: VolumeOperation) -> Result<Option<proto::VolumeJob>, JobError> {
         // A job with a name runs only on a host with the same address for the repository. A creation has none, because
         // two addresses may name one repository, which must still be created only once.

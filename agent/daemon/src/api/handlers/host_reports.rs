@@ -32,9 +32,7 @@ pub struct Received {
 
 impl Received {
     fn is_current(&self, now: Instant) -> bool {
-        // A released agent sends an empty report only once.
-        let is_final = self.report.is_complete.is_none() && entry_counts(&self.report).iter().all(|count| *count == 0);
-        is_final || now.saturating_duration_since(self.at) < EXPIRY
+        now.saturating_duration_since(self.at) < EXPIRY
     }
 }
 
@@ -61,7 +59,7 @@ pub(crate) fn show(reports: &HostReports, now: Instant, reply: &mut proto::Statu
         }
         let problems = report.problems.iter().cloned();
         reply.add_problems(problems.map(|problem| proto::Problem { reporter: report.host.clone(), ..problem }));
-        if report.is_complete != Some(false) {
+        if report.is_complete() {
             reply.reporting_hosts.push(report.host.clone());
         }
     }
@@ -313,7 +311,7 @@ mod tests {
 
     #[test]
     fn only_a_complete_and_current_report_is_evidence() {
-        for (is_complete, expected) in [(Some(true), [1, 0]), (Some(false), [0, 0]), (None, [1, 1])] {
+        for (is_complete, expected) in [(Some(true), [1, 0]), (Some(false), [0, 0])] {
             let reports = watch::Sender::default();
             store(&reports, "beta".parse().unwrap(), proto::VolumeReport { is_complete, ..<_>::default() });
             let reporting = [Duration::ZERO, EXPIRY].map(|age| {

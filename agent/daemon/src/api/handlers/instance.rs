@@ -22,7 +22,7 @@ use blixard_model::limits;
 use blixard_model::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_model::unit::{HostUsage, Usage, VmUnit};
 use blixard_proto::api as proto;
-use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
+use blixard_proto::compat::mark_outdated_agent;
 use blixard_proto::rpc::{Routing, Rpc};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
@@ -217,7 +217,7 @@ impl Service {
         forward_with_timeout(handle, node, request, timeout).await.map_err(|error| match error {
             // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
             ProxyError::Unimplemented { .. } => mark_outdated_agent(Status::failed_precondition(format!(
-                "{prefix} {RUNS_OLDER_AGENT} that does not support this request; hint: upgrade {name}"
+                "{prefix} runs an older Blixard that does not support this request; hint: upgrade {name}"
             ))),
             ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. } => Status::unavailable(format!(
                 "{prefix} is unreachable: {reason}; hint: see `systemctl status blixard` on {name}"

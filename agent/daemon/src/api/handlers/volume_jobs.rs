@@ -125,7 +125,7 @@ pub(super) fn find(jobs: &JobDir, id: &JobId) -> Result<proto::VolumeJob, Status
 }
 
 fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, Option<InstanceId>), Status> {
-    let operation = spec.operation().ok_or_else(|| Status::invalid_argument(VolumeOperation::UNKNOWN))?;
+    let operation = spec.operation().ok_or_else(|| Status::invalid_argument("unknown volume operation"))?;
     if spec.name.len() > MAX_NAME_BYTES || spec.peers.len() > MAX_PEERS {
         let limits = format!("a name has at most {MAX_NAME_BYTES} bytes, and a job at most {MAX_PEERS} peers");
         return Err(Status::invalid_argument(limits));

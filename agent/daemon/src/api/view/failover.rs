@@ -566,7 +566,7 @@ mod tests {
             cluster.declare(VmSpec { system: system.to_owned(), ..manual() });
             let shown = crate::api::view::page(&cluster.0, &[].into(), None, |_| true).instances.remove(0);
             assert_eq!(shown.about_to_be_placed, Some(fits), "{}", shown.reason);
-            assert_eq!(shown.reason == "about to be placed", fits, "released CLIs compare the reason");
+            assert_eq!(shown.reason == "about to be placed", fits);
         }
     }
 

@@ -322,7 +322,7 @@ fn is_leaving_for_update(state: &State, id: &InstanceId, placement: &Placement) 
     let Some(update) = state.update_start(id) else { return false };
     let Some(service) = state.services().get(&id.vm) else { return false };
 
-    // A host that is stuck or has a released agent never reports the end, so the wait counts only until its timeout.
+    // A host that is stuck never reports the end, so the wait counts only until its timeout.
     let timeout = CONFIRMATION_TIMEOUT + Duration::from_secs(service.leave_seconds.into());
     let elapsed = Duration::from_millis(server::now().0.saturating_sub(update.at.max(placement.phase_since).0));
     let has_other_reason = !placement.message.is_empty() && !placement.in_place;
@@ -353,8 +353,7 @@ fn unplaced_state(id: &InstanceId, inner: &Instance, vm: Option<&Vm>) -> (Instan
 
 /// Returns whether a start has failed on a host that lacks the runner, and the scheduler is about to give that host up.
 fn tries_another_host(state: &State, placement: &Placement) -> bool {
-    state.runners_digest().is_some()
-        && state.instances().len() <= MAX_TRACKED_INSTANCES
+    state.instances().len() <= MAX_TRACKED_INSTANCES
         && state.runner_presence(placement.node, &placement.unit.runner) != RunnerPresence::Present
         && placement.request.disk_mib == 0
         && may_run_elsewhere(state, placement)
@@ -386,7 +385,7 @@ fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String
 fn shown_exit(exit: Exit, message: String) -> (InstanceState, String) {
     match exit {
         Exit::Exited(0) if message.is_empty() => (InstanceState::Stopped, "exited on its own".to_owned()),
-        // Below feature level 7, the message has the cause.
+        // An exit that an early release has stored has its cause in the message.
         Exit::Exited(0) => (InstanceState::Stopped, message),
         exit if exit.is_success() => (InstanceState::Stopped, exit.to_string()),
         exit if message.is_empty() => (InstanceState::Failed, exit.to_string()),

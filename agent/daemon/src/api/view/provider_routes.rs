@@ -66,7 +66,7 @@ fn awaited(state: &State, reported: &Reported, drained: NodeId, address: Ipv4Add
     let route = routes.into_iter().flatten().find(|route| route.address == address.to_string());
     let current = route.filter(|route| route.attempt == holder.attempt.0);
 
-    // A host that reports no route has a released agent, or has the address on its LAN.
+    // A host that reports no route has the address on its LAN.
     let has_no_provider = routes.is_some() && route.is_none();
     if has_no_provider || current.is_some_and(|route| route.is_routed) {
         return None;
@@ -241,7 +241,7 @@ mod tests {
         assert_eq!(failures(&state, report(current - 1, true, "")), [false], "the report is of an earlier assignment");
         assert_eq!(failures(&state, report(current, false, "refused")), [true]);
         assert!(failures(&state, report(current, true, "")).is_empty());
-        assert!(failures(&state, Some(Vec::new())).is_empty(), "a released agent reports no route");
+        assert!(failures(&state, Some(Vec::new())).is_empty(), "the address is on the LAN");
         assert_eq!(addresses_of("node1", &state, &Reported::new()), [ADDRESS].into(), "the server has just started");
 
         apply(&mut state, Command::SetNodeAlive { node: NodeId(2), alive: false });

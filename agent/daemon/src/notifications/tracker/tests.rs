@@ -301,16 +301,6 @@ fn a_problem_that_moves_to_another_reporter_is_reported_and_not_resolved() {
 }
 
 #[test]
-fn a_problem_that_a_released_leader_has_reported_is_not_repeated() {
-    let mut leader = Leader::new();
-    assert_eq!(leader.titles(40, &[(Code::BackupFailed, WEB)]), "backup-failed web-0");
-    leader.reported = vec![from_alpha(Code::BackupFailed, WEB)];
-    assert_eq!(leader.titles(3600, &[]), "");
-    leader.reported.clear();
-    assert_eq!(leader.titles(3600, &[]), "", "alpha has sent no report");
-}
-
-#[test]
 fn a_problem_that_continues_under_another_key_is_not_resolved() {
     let alpha = Subject::Host("alpha");
     for (first, second) in [
