@@ -14,6 +14,7 @@ pub mod script;
 pub(crate) mod survey;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tokeniser;
 
 use std::io;
 use std::path::{Path, PathBuf};

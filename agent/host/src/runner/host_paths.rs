@@ -3,7 +3,6 @@
 //! They are known if it runs only programs that open what their arguments name, and if it computes no argument. Everything
 //! that microvm.nix and Blixard's modules generate is of that kind. For any other runner, a list declares the rest.
 
-mod syntax;
 #[cfg(test)]
 mod tests;
 
@@ -17,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::script::Script;
+use super::tokeniser::{EXPANSION, MAX_DEPTH, SHELLS, SimpleCommand, assigned_variable, file_name, readable, tokenise};
 use super::{Runner, read_text};
 use crate::shell::word;
-use syntax::{EXPANSION, SimpleCommand, is_in_name};
 
 /// The list of declared paths in a runner.
 const RUNNER_LIST: &str = "bin/blixard-host-paths";
@@ -36,13 +35,9 @@ const INDIRECT_ARGUMENTS: &str = "-readconfig driver=rbd qcow rbd: reconnect tls
 const DISK_OPTIONS: &str = "-drive -hda -hdb -hdc -hdd";
 /// A path in an argument may end at one of these, or contain it.
 const POSSIBLE_ENDS: [char; 4] = [' ', ')', ',', ':'];
-const SHELLS: [&str; 3] = ["bash", "dash", "sh"];
 /// The other programs that open only what their arguments name.
 const PLAIN_PROGRAMS: &str = ": [ [[ base64 break cat chattr chmod continue cut dd echo exit false head kill ln \
     mkdir mke2fs mv printf rm set sleep socat stat sync tail test touch true truncate umask wait wc";
-/// The words that may precede a program.
-const RESERVED_WORDS: [&str; 14] =
-    ["!", "{", "}", "do", "done", "elif", "else", "exec", "export", "fi", "if", "then", "until", "while"];
 /// The variables of the environment that lead to no path outside the view.
 const PLAIN_VARIABLES: &str = "BLIXARD_INCOMING HOME HOSTNAME INVOCATION_ID NOTIFY_SOCKET PATH PPID PWD RANDOM SRANDOM";
 /// Every view has these directories, so it does not matter which of their files are used.
@@ -50,9 +45,7 @@ const SYSTEM_PREFIXES: [&str; 5] = ["/nix/store/", "/proc/", "/sys/", "/dev/tap"
 /// Each path may become a mount.
 const MAX_PATHS: usize = 1000;
 /// The longest path that the kernel accepts.
-const MAX_PATH_CHARS: usize = 4096;
-/// How deeply `sh -c` is followed.
-const MAX_DEPTH: usize = 4;
+const MAX_PATH_BYTES: usize = 4096;
 const MAX_EXCERPT_BYTES: usize = 120;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -120,7 +113,12 @@ impl Runner {
             paths.give_up(UnknownPaths::NoScript);
         }
 
-        if let Some(config) = Script::new(text).config_file() {
+        // An apostrophe in a here-document looks like an open quote, which would hide the hypervisor's paths.
+        let script = Script::new(text);
+        if script.contains("<<") && paths.unknown.as_ref().is_some_and(|why| *why != UnknownPaths::NoScript) {
+            paths.add_script(script.command(), 0);
+        }
+        if let Some(config) = script.config_file() {
             paths.add_json(&serde_json::from_str(&config).unwrap_or_default());
         }
 
@@ -134,7 +132,7 @@ impl HostPaths {
     /// Returns the paths of a program and its arguments.
     pub fn of_command(words: &[String]) -> Self {
         let mut paths = Self::default();
-        paths.add_command(&SimpleCommand { words: words.to_vec(), files: Vec::new() }, 0);
+        paths.add_command(&SimpleCommand { words: words.to_vec(), ..SimpleCommand::default() }, 0);
         paths
     }
 
@@ -156,11 +154,11 @@ impl HostPaths {
         for field in argument.split([',', '"']).map(|field| field.replace('\n', ",")) {
             let delimiters = field.match_indices(['=', ':', ' ', '(', '<']).map(|(at, _)| at + 1);
             for start in std::iter::once(0).chain(delimiters).take(MAX_PATHS) {
-                let rest: String = field[start..].chars().take(MAX_PATH_CHARS).collect();
+                let rest = &field[start..field.floor_char_boundary(start + MAX_PATH_BYTES)];
                 // A space or a colon may be part of the path, or end it.
                 self.add_path(rest.split([':', ' ', ')']).next().unwrap_or_default());
                 if rest.starts_with('/') {
-                    self.add_path(&rest);
+                    self.add_path(rest);
                 }
             }
         }
@@ -187,7 +185,7 @@ impl HostPaths {
             return self.give_up(UnknownPaths::Text(excerpt(text)));
         }
 
-        let syntax = syntax::parse(text);
+        let syntax = tokenise(text);
         for command in &syntax.commands {
             self.add_command(command, depth);
         }
@@ -212,7 +210,7 @@ impl HostPaths {
 
     /// Adds the paths of a shutdown script. Those of microvm.nix run many programs, but talk only to the hypervisor.
     fn add_shutdown_script(&mut self, text: &str) {
-        let commands = syntax::parse(text).commands;
+        let commands = tokenise(text).commands;
         let program = commands.iter().find_map(program_of_host).map(UnknownPaths::Program);
         let tested = commands.iter().filter_map(tested_path).find(|path| !self.named.contains(Path::new(path)));
         let unknown = self.unknown.take().or(program).or(tested.map(|path| UnknownPaths::Late(excerpt(path))));
@@ -223,14 +221,14 @@ impl HostPaths {
 
     fn check_across_commands(&mut self, commands: &[SimpleCommand]) {
         // A path that appears after the view was built stays invisible, so a wait for it would never end.
-        if commands.iter().any(|command| program_name(command) == "sleep")
+        if commands.iter().any(|command| command.name() == "sleep")
             && let Some(path) = commands.iter().find_map(tested_path)
         {
             self.give_up(UnknownPaths::Late(excerpt(path)));
         }
 
         // A variable with the start of a name yields a path that is written nowhere.
-        let mut words = commands.iter().flat_map(|command| command.words.iter().chain(&command.files));
+        let mut words = commands.iter().flat_map(|command| [&command.prefix, &command.words, &command.files]).flatten();
         if words.clone().any(|word| assigns_path(word))
             && let Some(word) = words.find(|word| continues_expansion(word))
         {
@@ -239,20 +237,19 @@ impl HostPaths {
     }
 
     fn add_command(&mut self, command: &SimpleCommand, depth: usize) {
-        let (prefix, rest) = command.words.split_at(program_position(&command.words));
-        for argument in prefix.iter().chain(&command.files) {
+        for argument in command.prefix.iter().chain(&command.files) {
             self.add_operand(argument);
         }
-        let Some((program, arguments)) = rest.split_first() else { return };
+        let Some((program, arguments)) = command.words.split_first() else { return };
         self.add_argument(program);
 
-        let name = file_name(program);
+        let name = command.name();
         if name.starts_with("qemu-system-") || HYPERVISORS.contains(&name) {
             return self.add_hypervisor_arguments(arguments);
         }
 
         if name == "ln" {
-            self.links.extend(arguments.last().map(|link| file_name(link).into()));
+            self.links.extend(arguments.last().and_then(|link| Path::new(link).file_name()).map(PathBuf::from));
         }
 
         let mut arguments = arguments;
@@ -332,13 +329,9 @@ fn is_plain(name: &str, arguments: &[String], files: &[String]) -> bool {
     }
 }
 
-fn program_name(command: &SimpleCommand) -> &str {
-    command.words.get(program_position(&command.words)).map_or("", |program| file_name(program))
-}
-
 /// Returns a command's program if that is neither in the store nor part of the system.
 fn program_of_host(command: &SimpleCommand) -> Option<String> {
-    let program = command.words.get(program_position(&command.words))?;
+    let program = command.words.first()?;
     let is_installed =
         ["/bin/", "/nix/store/", "/run/current-system/", "/usr/"].iter().any(|top| program.starts_with(top));
     (program.starts_with('/') && !is_installed).then(|| excerpt(program))
@@ -356,40 +349,18 @@ fn continues_expansion(word: &str) -> bool {
 
 /// Returns the path of the host that a command tests.
 fn tested_path(command: &SimpleCommand) -> Option<&String> {
-    let arguments = command.words.iter().skip(program_position(&command.words) + 1);
-    let mut paths = arguments.filter(|argument| argument.starts_with('/') && !is_in_every_view(argument));
-    if is_listed("[ [[ test", program_name(command)) { paths.next() } else { None }
-}
-
-/// Returns the position of the program, after any reserved words and assignments.
-fn program_position(words: &[String]) -> usize {
-    let mut position = 0;
-    while let Some(word) = words.get(position) {
-        if word == "exec" && words.get(position + 1).is_some_and(|option| option == "-a") {
-            position += 3;
-        } else if RESERVED_WORDS.contains(&word.as_str()) || assigned_variable(word).is_some() {
-            position += 1;
-        } else {
-            break;
-        }
-    }
-    position.min(words.len())
+    let mut paths = command.arguments().iter().filter(|argument| argument.starts_with('/'));
+    if is_listed("[ [[ test", command.name()) { paths.find(|path| !is_in_every_view(path)) } else { None }
 }
 
 fn assigned_variables(command: &SimpleCommand) -> Vec<&str> {
-    let (prefix, rest) = command.words.split_at(program_position(&command.words));
-    let mut names: Vec<_> = prefix.iter().filter_map(|word| assigned_variable(word)).collect();
-    match rest {
+    let mut names: Vec<_> = command.prefix.iter().filter_map(|word| assigned_variable(word)).collect();
+    match &command.words[..] {
         [program, name, ..] if program == "for" => names.push(name),
         [program, arguments @ ..] if program == "read" => names.extend(arguments.iter().map(String::as_str)),
         _ => {}
     }
     names
-}
-
-fn assigned_variable(word: &str) -> Option<&str> {
-    let (name, _) = word.split_once('=')?;
-    name.chars().all(is_in_name).then_some(name)
 }
 
 fn is_in_every_view(path: &str) -> bool {
@@ -400,10 +371,6 @@ fn is_listed(list: &str, name: &str) -> bool {
     list.split_whitespace().any(|listed| listed == name)
 }
 
-fn file_name(path: &str) -> &str {
-    Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path)
-}
-
 fn excerpt(text: &str) -> String {
-    abbreviate(&text.replace(EXPANSION, "$…"), MAX_EXCERPT_BYTES)
+    abbreviate(&readable(text), MAX_EXCERPT_BYTES)
 }

@@ -1,17 +1,22 @@
 //! The text of a runner's run program, from which the host learns what the runner's metadata does not say.
 //!
-//! This is not a shell parser. It understands the shape that microvm.nix generates: any preparation, and then
-//! `exec HYPERVISOR ARGUMENTS`.
+//! A script has the shape that microvm.nix generates: any preparation, and then `exec HYPERVISOR ARGUMENTS`. The preparation
+//! may have syntax that the tokeniser misreads, so the command is searched from the end, and the rest is read line by line.
 
 pub mod boot_files;
 pub mod qemu;
 mod volumes;
 
 use std::collections::BTreeSet;
+use std::mem::replace;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use super::read_text;
+use super::tokeniser::{MAX_TOKENS, SimpleCommand, Syntax, possible_commands, readable, tokenise};
+
+/// Each value gets a copy of its option, so a longer option is cut.
+const MAX_OPTION_BYTES: usize = 64;
 
 pub struct Script {
     text: String,
@@ -37,19 +42,43 @@ impl Script {
     }
 
     /// Returns the hypervisor's command, and any text after it.
-    fn command(&self) -> &str {
+    pub(super) fn command(&self) -> &str {
         &self.text[self.command_at..]
+    }
+
+    /// Returns the commands that the script may run. A quote that is misread affects only its own line.
+    pub(super) fn commands(&self) -> impl Iterator<Item = SimpleCommand> {
+        let mut previous = ' ';
+        let lines = self.text.split(move |letter| replace(&mut previous, letter) != '\\' && letter == '\n');
+        lines.flat_map(possible_commands)
+    }
+
+    /// Returns the word after each `option` in the script. A variable may hold both.
+    pub(super) fn values_of(&self, option: &str) -> impl Iterator<Item = String> {
+        let mut follows_option = false;
+        let words = self.commands().flat_map(|command| command.words);
+        words.filter(move |word| replace(&mut follows_option, word.contains(option))).map(|word| readable(&word))
+    }
+
+    /// Returns the words of the hypervisor's command, and then those of each command that may compute further ones.
+    fn argument_lists(&self) -> Vec<Vec<String>> {
+        let Syntax { commands, computations, .. } = tokenise(self.command());
+        let inner = computations.iter().flat_map(|text| possible_commands(text.trim_start_matches('$')));
+        let lists = commands.into_iter().chain(inner).take(MAX_TOKENS);
+        lists.map(|command| command.words.iter().map(|word| readable(word)).collect()).collect()
     }
 
     /// Returns the values in the hypervisor's command, each with the option that precedes it.
     pub(super) fn option_values(&self) -> Vec<(String, String)> {
-        let mut option = String::new();
         let mut values = Vec::new();
-        for word in words(self.command()).into_iter().filter(|word| !word.starts_with('$')) {
-            if word.starts_with('-') {
-                option = word;
-            } else {
-                values.push((option.clone(), word));
+        for list in self.argument_lists() {
+            let mut option = "";
+            for word in list.iter().filter(|word| !word.is_empty() && !word.starts_with('$')) {
+                if word.starts_with('-') {
+                    option = &word[..word.floor_char_boundary(MAX_OPTION_BYTES)];
+                } else {
+                    values.push((option.to_owned(), word.clone()));
+                }
             }
         }
         values
@@ -57,16 +86,18 @@ impl Script {
 
     /// Returns Firecracker's configuration file, which has its drives.
     pub(super) fn config_file(&self) -> Option<String> {
-        let (_, rest) = self.text.split_once("--config-file")?;
-        let path = fragments(rest).next().filter(|path| path.starts_with("/nix/store/"))?;
-        read_text(Path::new(path)).ok()
+        // Each scan of the volumes calls this, and a search is far cheaper than tokenising.
+        if !self.contains("--config-file") {
+            return None;
+        }
+        let path = self.values_of("--config-file").find(|path| path.starts_with("/nix/store/"))?;
+        read_text(Path::new(&path)).ok()
     }
 
     /// Returns the name of QEMU's monitor socket, if that is in the working directory.
     pub fn monitor_socket(&self) -> Option<String> {
-        let (_, rest) = self.text.split_once("-qmp")?;
-        let address = fragments(rest).find_map(|fragment| fragment.strip_prefix("unix:"))?;
-        address.split(',').next().filter(|socket| !socket.contains('/')).map(str::to_owned)
+        let address = self.values_of("-qmp").find(|address| address.starts_with("unix:"))?;
+        address["unix:".len()..].split(',').next().filter(|socket| !socket.contains('/')).map(str::to_owned)
     }
 
     /// Returns whether the guest's memory comes from the host's pool of huge pages. Transparent huge pages do not.
@@ -149,19 +180,6 @@ fn last_line_at(text: &str) -> usize {
     breaks.find(|at| !text[..*at].ends_with('\\')).map_or(0, |at| at + 1)
 }
 
-/// Splits shell text at white space, even within quotes, and strips the quotes at the ends of each part.
-///
-/// This finds what a script may use: options in a variable or in a command substitution are fragments too.
-fn fragments(text: &str) -> impl Iterator<Item = &str> {
-    text.split_whitespace().filter(|part| *part != "\\").map(|part| part.trim_matches(['\'', '"']))
-}
-
-/// Splits shell text into exact words, without their quotes. Nothing is expanded, and an unclosed quote ends the list.
-fn words(text: &str) -> Vec<String> {
-    // shlex makes an empty word of a line continuation.
-    shlex::Shlex::new(text).filter(|word| !word.is_empty()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,6 +200,13 @@ mod tests {
         let script = Script::new("exec ch --disk 'path=a b' \\\n \"path=c\" ${extra:-} # --disk d\n".to_owned());
         let values: Vec<_> = script.option_values().into_iter().filter(|(option, _)| option == "--disk").collect();
         assert_eq!(values.iter().map(|(_, value)| value).collect::<Vec<_>>(), ["path=a b", "path=c"]);
+    }
+
+    #[test]
+    fn options_within_a_substitution_count_and_its_other_words_are_no_values() {
+        let script = Script::new("exec qemu --disk a $(cat b) $(echo \"-netdev user\")".to_owned());
+        assert!(script.has_user_network());
+        assert_eq!(script.option_values().iter().filter(|(option, _)| option == "--disk").count(), 1);
     }
 
     #[test]
@@ -227,6 +252,11 @@ mod tests {
         let socket = |text: &str| Script::new(text.to_owned()).monitor_socket();
         assert_eq!(socket("# it's here\nexec qemu -qmp \\\n 'unix:a.sock,server'").as_deref(), Some("a.sock"));
         assert_eq!(socket("ARGS=\"-qmp unix:db.sock,server\"\nqemu $ARGS").as_deref(), Some("db.sock"));
+        assert_eq!(
+            socket("cat <<END\nit's\nEND\nexec qemu 'c d' '-qmp' \\\n 'unix:a b,server'").as_deref(),
+            Some("a b")
+        );
+        assert_eq!(socket("# no -qmp\nexec qemu -vnc unix:vnc.sock"), None);
         assert_eq!(["exec qemu -qmp unix:/run/a", "exec qemu -qmp tcp::1", ""].map(socket), [None, None, None]);
     }
 }

@@ -66,6 +66,7 @@ fn a_path_is_found_however_it_is_written() {
         ("cp /srv/seed.img root.img", "", "/srv/seed.img"),
         ("", "-name home-audio-0 -serial pty", "/dev/pts"),
         ("cat /srv/a,b", "", "/srv/a,b"),
+        (r#"cat "/dev/disk/by-label/a\x20b""#, "", r"/dev/disk/by-label/a\x20b"),
         ("cat //srv/key", "", "/srv/key"),
         ("cat</srv/key>key", "", "/srv/key"),
         ("images=/srv/images", "-drive format=raw,file=$images/a.img", "/srv/images"),
@@ -74,6 +75,12 @@ fn a_path_is_found_however_it_is_written() {
         let paths = paths_of(pre_start, arguments);
         assert!(paths.named.contains(Path::new(path)) && paths.unknown.is_none(), "{path}: {paths:?}");
     }
+}
+
+#[test]
+fn a_here_document_does_not_hide_the_paths_of_the_hypervisor() {
+    let paths = paths_of("cat > motd <<END\nit's up\nEND", "-fsdev 'local,path=/srv/my photos' -cdrom /srv/a.iso");
+    assert!(["/srv/my photos", "/srv/a.iso"].iter().all(|path| paths.named.contains(Path::new(path))), "{paths:?}");
 }
 
 #[test]

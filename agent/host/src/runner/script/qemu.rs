@@ -4,12 +4,14 @@
 //! text with the arguments inserted. That requires the shape that microvm.nix generates, which ends with
 //! `exec [-a NAME] …/qemu-system-ARCH ARGUMENTS`.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::Command;
 
 use blixard_model::migration::{Blocker, Mobility};
 
-use super::{Script, fragments, last_line_at, words};
+use super::{Script, last_line_at};
+use crate::runner::tokeniser::tokenise;
 use crate::runner::{GUEST_AGENT_SOCKET, Runner, SCRATCH};
 
 /// The oldest major version of QEMU whose write-blocking mirror and migration have been verified.
@@ -66,8 +68,8 @@ impl Runner {
 pub struct QemuScript {
     pub(super) script: Script,
     path: PathBuf,
-    /// The offset of the end of QEMU's path.
-    program_end: usize,
+    /// Where QEMU's path is in the text.
+    program: Range<usize>,
     pub(super) arguments: Vec<String>,
 }
 
@@ -79,25 +81,23 @@ impl QemuScript {
         if !text.starts_with("#!") || !is_exact || text.len() > MAX_BYTES || script.command_at != last_line_at(text) {
             return None;
         }
-        let head: Vec<_> = fragments(script.command()).take(4).collect();
-        let (["exec", "-a", _, program] | ["exec", program, ..]) = head[..] else { return None };
-        if !program.rsplit('/').next()?.starts_with(PROGRAM_PREFIX) {
+        let command = tokenise(script.command()).commands.into_iter().next()?;
+        let program = script.command_at + command.program_span.start..script.command_at + command.program_span.end;
+        if !command.name().starts_with(PROGRAM_PREFIX) || !text[program.end..].starts_with(char::is_whitespace) {
             return None;
         }
-        let start = text.substr_range(program)?.start;
-        let program_end = start + text[start..].find(char::is_whitespace)?;
-        let arguments = fragments(&text[program_end..]).map(str::to_owned).collect();
-        Some(Self { script, path, program_end, arguments })
+        let arguments = script.argument_lists().into_iter().flatten().skip(1).collect();
+        Some(Self { script, path, program, arguments })
     }
 
-    /// Returns the path of QEMU.
+    /// Returns the path of QEMU, as it is written.
     pub fn program(&self) -> &str {
-        self.script.text[..self.program_end].rsplit(char::is_whitespace).next().unwrap_or_default()
+        &self.script.text[self.program.clone()]
     }
 
     /// Returns QEMU's major and minor version, if the name of its store path ends with a version.
     pub fn version(&self) -> Option<(u64, u64)> {
-        let (package, _) = self.script.text[self.script.command_at..self.program_end].rsplit_once("/bin/")?;
+        let (package, _) = self.program().rsplit_once("/bin/")?;
         let mut numbers = package.rsplit_once('-')?.1.split('.');
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().unwrap_or(0)))
     }
@@ -149,13 +149,13 @@ impl QemuScript {
     /// arguments appended. Returns `None` if the script must run as it is.
     pub fn through(&self, wrapper: &str) -> Option<Command> {
         let Script { text, command_at } = &self.script;
-        let qemu = &text[self.program_end - self.program().len()..];
+        let qemu = &text[self.program.start..];
         self.runs_as_text().then(|| self.with_text(&format!("{}exec {wrapper} {qemu}", &text[..*command_at])))
     }
 
     /// Returns QEMU's arguments as far as they show without running the script: variables are not expanded.
-    pub fn literal_arguments(&self) -> Vec<String> {
-        words(&self.script.text[self.program_end..])
+    pub fn literal_arguments(&self) -> &[String] {
+        &self.arguments
     }
 
     /// Returns the device with the [`SLEEP_PROPERTIES`] of a guest from a disk image, unless the runner sets them itself.
@@ -203,9 +203,8 @@ impl QemuScript {
 
     fn with_arguments(&self, prelude: &str, arguments: &str) -> Command {
         let Script { text, command_at } = &self.script;
-        let program_end = self.program_end;
-        let parts = [&text[..*command_at], prelude, &text[*command_at..program_end], arguments, &text[program_end..]];
-        self.with_text(&parts.concat())
+        let (head, tail) = text.split_at(self.program.end);
+        self.with_text(&[&head[..*command_at], prelude, &head[*command_at..], arguments, tail].concat())
     }
 
     /// Returns the command that runs `text` in place of the script.
@@ -257,6 +256,7 @@ mod tests {
             ("-device vfio-pci,host=0000:01:00.0", false, Mobility::Blocked(Blocker::Passthrough)),
             ("$(echo \"-device vfio-pci\")", false, Mobility::Blocked(Blocker::Passthrough)),
             ("-drive 'id=vda,file=.scratch/a.img'", false, Mobility::Blocked(Blocker::ScratchVolume)),
+            ("-append 'quiet vfio-pci.ids=1' # -device usb-host", false, Mobility::NamedCpu),
             ("-incoming fd:9", false, Mobility::Blocked(Blocker::Script)),
         ] {
             assert_eq!(mobility(arguments, shares_store), expected, "{arguments}");

@@ -3,10 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{Script, fragments, words};
+use super::Script;
 use crate::runner::declared_volumes::DeclaredVolume;
+use crate::runner::tokeniser::{EXPANSION, SimpleCommand, tokenise};
 use crate::runner::{RUNTIME_DISKS, Runner, SCRATCH};
 use crate::shell::word;
+
+/// Each removed file costs a search of the hypervisor's command. Any further ones count as volumes.
+const MAX_REMOVED_FILES: usize = 1000;
 
 impl Runner {
     /// Describes the writable images that would start empty on another host, for a VM that states no disk space.
@@ -52,37 +56,27 @@ impl Script {
     /// Returns the files that the script renames or removes, and that the hypervisor does not get.
     pub fn temporary_files(&self) -> BTreeSet<String> {
         let hypervisor = format!("{}\n{}", self.command(), self.config_file().unwrap_or_default());
-        let mut files = BTreeSet::new();
-        for command in self.text.split(['\n', ';', '&', '|', '{', '}', '(', ')']) {
-            let mut words = fragments(command).skip_while(|word| ["then", "else", "do"].contains(word));
-            let program = words.next().and_then(|path| path.rsplit('/').next());
-            let operands: Vec<_> = words.filter(|word| !word.starts_with('-')).collect();
-            let consumed = match (program, &operands[..]) {
-                (Some("rm"), all) => all,
-                (Some("mv"), [sources @ .., _]) => sources,
-                _ => &[],
-            };
-            let names = consumed.iter().map(|path| path.trim_start_matches("./"));
-            let unused = names.filter(|name| !name.contains(['/', '$']) && !has_file_name(&hypervisor, name));
-            files.extend(unused.map(str::to_owned));
-        }
-        files
+        let removed = self.commands().flat_map(|command| removed_files(&command)).take(MAX_REMOVED_FILES);
+        removed.filter(|name| !has_file_name(&hypervisor, name)).collect()
     }
 
     /// Returns each local image that the script formats with a label as microvm.nix does, with
     /// `mkfs.ext4 -L 'data' 'data.img'`, and that label.
     pub fn ext_labels(&self) -> Vec<(String, String)> {
         let parse = |line: &str| {
-            let words = words(line.trim_start().strip_prefix("mkfs.ext")?);
-            let [_, option, label, .., image] = &words[..] else { return None };
+            let command = tokenise(line).commands.into_iter().next()?;
+            let [option, label, .., image] = command.arguments() else { return None };
             let image = image.trim_start_matches("./");
             let is_local = !image.starts_with('/') && !Path::new(image).starts_with(SCRATCH);
-            (option == "-L" && is_local).then(|| (image.to_owned(), label.clone()))
+            let is_known = !label.is_empty() && !label.contains(EXPANSION) && !image.contains(EXPANSION);
+            (option == "-L" && is_local && is_known).then(|| (image.to_owned(), label.clone()))
         };
-        self.text.lines().filter_map(parse).collect()
+        self.text.lines().filter(|line| line.trim_start().starts_with("mkfs.ext")).filter_map(parse).collect()
     }
 
     /// Returns the images that the script creates as microvm.nix does, with `truncate -s 64M 'data.img'`.
+    ///
+    /// The contract requires this exact text, with its quotes. Other files that a script truncates are no volumes.
     pub fn created(&self) -> Vec<DeclaredVolume> {
         let parse = |rest: &str| {
             let (size, rest) = rest.split_once("M '")?;
@@ -93,6 +87,18 @@ impl Script {
         let created = self.text.split("truncate -s ").skip(1).filter_map(parse);
         created.filter(|volume| !Path::new(&volume.image).starts_with(SCRATCH)).collect()
     }
+}
+
+/// Returns the files of the working directory that a command renames or removes.
+fn removed_files(command: &SimpleCommand) -> Vec<String> {
+    let operands: Vec<_> = command.arguments().iter().filter(|word| !word.starts_with('-')).collect();
+    let paths = match (command.name(), &operands[..]) {
+        ("rm", paths) | ("mv", [paths @ .., _]) => paths,
+        _ => &[],
+    };
+    // `a{,.xz}` stands for `a` and another file.
+    let names = paths.iter().filter_map(|path| path.trim_start_matches("./").split("{,").next());
+    names.filter(|name| !name.contains(['/', '$', EXPANSION])).map(str::to_owned).collect()
 }
 
 fn has_file_name(text: &str, name: &str) -> bool {
@@ -125,9 +131,29 @@ mod tests {
 
     #[test]
     fn a_command_within_quotes_or_with_a_variable_consumes_its_file() {
-        for script in ["mv new.img \"${IMAGE}\"", "trap 'sync; rm -f new.img' EXIT"] {
+        for script in [
+            "mv new.img \"${IMAGE}\"",
+            "trap 'sync; rm -f new.img' EXIT",
+            "trap 'rm new.img' EXIT",
+            "flock lock -c 'sync; rm new.img'",
+            "function clean { rm new.img{,.xz}; }",
+            "cat <<END\nit's\nEND\nrm new.img",
+        ] {
             assert!(Script::new(script.into()).temporary_files().contains("new.img"), "{script}");
         }
+    }
+
+    #[test]
+    fn a_message_a_comment_or_a_redirection_makes_no_volume_temporary() {
+        for script in ["echo 'rm data.img'", "# sync; rm data.img", "mv /a data.img 2>/dev/null", "rm 'old data.img'"] {
+            assert!(!Script::new(script.into()).temporary_files().contains("data.img"), "{script}");
+        }
+    }
+
+    #[test]
+    fn only_a_literal_label_is_set() {
+        let script = "mkfs.ext4 -L \"$label\" a.img\nmkfs.ext4 -L '' b.img\n  mkfs.ext4 -L 'c d' ./c.img && sync e.img";
+        assert_eq!(Script::new(script.into()).ext_labels(), [("c.img".to_owned(), "c d".to_owned())]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::field;
+use crate::runner::script::Script;
 use crate::runner::{Runner, read_lines, read_text};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,10 +61,11 @@ fn qemu_9p<'a>(fsdev: &'a str, arguments: &'a [(String, String)]) -> Option<(&'a
 /// Follows `virtiofsd-run` to supervisord's configuration, and that to the script that starts the share's daemon.
 fn is_read_only_virtiofs(runner: &Runner, tag: &str) -> bool {
     let script = || {
-        let start = runner.text("bin/virtiofsd-run")?;
-        let config = read_text(Path::new(start.split_once("--configuration ")?.1.split_whitespace().next()?)).ok()?;
+        let start = Script::new(runner.text("bin/virtiofsd-run")?);
+        let config = read_text(Path::new(&start.values_of("--configuration").next()?)).ok()?;
         let section = config.split_once(&format!("[program:virtiofsd-{tag}]"))?.1;
         read_text(Path::new(section.lines().find_map(|line| line.strip_prefix("command="))?)).ok()
     };
-    script().is_some_and(|script| script.split_whitespace().any(|word| word == "--readonly"))
+    let daemon = Script::new(script().unwrap_or_default());
+    daemon.commands().flat_map(|command| command.words).any(|word| word == "--readonly")
 }
