@@ -5,8 +5,8 @@
 
 use std::panic::AssertUnwindSafe;
 
-use blixard_testkit::fuzz::decode;
 use blixard_testkit::fuzz::driver::{self, Counts};
+use blixard_testkit::fuzz::{decode, script};
 
 /// Default number of cases per test.
 const CASES: u64 = 3_000;
@@ -70,4 +70,9 @@ fn no_entry_corrupts_the_state() {
 #[test]
 fn no_manifest_crashes_the_parser() {
     try_all(decode::manifest);
+}
+
+#[test]
+fn no_script_misleads_the_tokeniser() {
+    try_all(script::run);
 }

@@ -6,3 +6,4 @@ mod disk;
 pub mod driver;
 mod invariants;
 mod malformed;
+pub mod script;
