@@ -26,7 +26,7 @@ use crate::client;
 use crate::process::Process;
 
 /// Makes a test program run only the test that calls [`be_member`]. Benchmarks call it before they parse arguments.
-const MEMBER_ARGUMENTS: [&str; 3] = ["--exact", "the_server_that_other_tests_start", "--nocapture"];
+const MEMBER_ARGUMENTS: [&str; 3] = ["--exact", "a_server_exits_successfully_on_sigterm", "--nocapture"];
 /// Environment variable with the configuration path. Its presence makes a process run as a server.
 const CONFIG: &str = "BLIXARD_MEMBER_CONFIG";
 /// Timeout for a server to reach an expected status. `POLL` is the polling interval.
