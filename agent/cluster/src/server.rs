@@ -55,6 +55,7 @@ mod volume_jobs;
 pub use apply::NodeError;
 use assignments::AssignmentWatchers;
 pub use blixard_core::driver::TICK;
+pub use feature_level::OutdatedLevel;
 pub use handle::Handle;
 use heartbeat_forwarding::WorkerService;
 pub(crate) use input::{AttemptError, Input, Waiter};
@@ -442,8 +443,7 @@ impl Server {
         if let Some(reply) = self.rejection(&command) {
             return waiting.answer(CommandResponse { index: NO_ENTRY_INDEX, reply });
         }
-        let level = format::level_of_entry(&entry).max(self.view.read().state.level_for(&command));
-        if let Err(response) = self.ensure_level(level) {
+        if let Err(response) = self.ensure_level(format::level_of_entry(&entry)) {
             // The caller may have dropped the receiver.
             let _ = waiting.answer.send(response);
             return;

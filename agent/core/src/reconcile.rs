@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, VolumeDirectory};
-use blixard_model::types::{Exit, Failover, Generation, InstanceId, Level, NodeId, TaskId, Timestamp};
+use blixard_model::types::{Exit, Failover, Generation, InstanceId, NodeId, TaskId, Timestamp};
 use blixard_model::unit::{Observed, ObservedTask, ObservedVm, TaskUnit, UnitChange, UnitPhase};
 
 use crate::membership::is_working_server;
@@ -258,47 +258,24 @@ pub fn awaits_new_volumes(node: NodeId, state: &State, now: Timestamp) -> bool {
     })
 }
 
-/// The feature level from which a node reports backup times.
-const BACKUPS_SINCE: Level = Level(5);
-/// The feature level from which nodes report the size of their volume directories.
-const SIZES_SINCE: Level = Level(7);
-
-/// Returns a report of the volume directories, if the cluster's record differs and the cluster tracks volumes.
+/// Returns a report of the volume directories, if the cluster's record differs.
 #[must_use]
 pub fn report_volumes(node: NodeId, state: &State, found: &[VolumeDirectory]) -> Option<Command> {
-    if !state.tracks_volumes() {
-        return None;
-    }
-
     // The cluster stores at most `MAX_DIRECTORIES`. Without this limit, the report would be repeated forever.
     let found = &found[..found.len().min(MAX_DIRECTORIES)];
     let known = state.directories_on(node);
-    if known.len() == found.len() && known.iter().zip(found).all(|(known, found)| is_recorded(state, known, found)) {
+    if known.len() == found.len() && known.iter().zip(found).all(|(known, found)| is_recorded(known, found)) {
         return None;
     }
-
-    let mut directories = found.to_vec();
-    for directory in &mut directories {
-        if state.level() < Some(SIZES_SINCE) {
-            directory.size_mib = 0;
-        }
-        if state.level() < Some(BACKUPS_SINCE) {
-            directory.backed_up = Timestamp(0);
-            directory.backup_due = Timestamp(0);
-        }
-    }
-    Some(Command::ReportVolumes { node, directories })
+    Some(Command::ReportVolumes { node, directories: found.to_vec() })
 }
 
 /// Returns whether the cluster's record `known` has everything that a node would report about the directory `found`.
 ///
 /// `abandoned` and `fate` are set by the cluster, so they are not compared.
-fn is_recorded(state: &State, known: &VolumeDirectory, found: &VolumeDirectory) -> bool {
-    let reports_backups = state.level() >= Some(BACKUPS_SINCE);
-    let reported_size_mib = if state.level() >= Some(SIZES_SINCE) { found.size_mib } else { 0 };
+fn is_recorded(known: &VolumeDirectory, found: &VolumeDirectory) -> bool {
     (&known.name, known.since, known.written) == (&found.name, found.since, found.written)
-        && (!reports_backups || (known.backed_up, known.backup_due) == (found.backed_up, found.backup_due))
-        && known.size_mib == reported_size_mib
+        && (known.backed_up, known.backup_due, known.size_mib) == (found.backed_up, found.backup_due, found.size_mib)
 }
 
 /// Returns whether this rejoined node should report its return: it runs only what is placed on it, and the cluster knows

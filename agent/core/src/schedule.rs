@@ -15,7 +15,7 @@ use blixard_model::command::Command;
 use blixard_model::types::{Failover, Generation, InstanceId, NodeId, Timestamp};
 use policy::{reports, spread};
 
-use crate::state::{Placement, State, TRANSIT_SINCE};
+use crate::state::{Placement, State};
 
 mod clock;
 pub mod floating;
@@ -73,8 +73,7 @@ pub fn depends_on_time(state: &State, clock: Clock) -> bool {
 /// Returns the decision that stops an instance, and keeps the capacity of the node `to` for it.
 fn stop_for(state: &State, id: &InstanceId, placement: &Placement, to: Option<NodeId>) -> Command {
     // The replicas of an `everywhere` VM are interchangeable, and a spare one serves the next host.
-    let is_kept = state.level() >= Some(TRANSIT_SINCE) && !state.runs_everywhere(&id.vm);
-    let to = if is_kept { to } else { None };
+    let to = if state.runs_everywhere(&id.vm) { None } else { to };
     Command::Unplace { instance: id.clone(), generation: placement.unit.generation, to }
 }
 

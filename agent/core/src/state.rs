@@ -37,6 +37,7 @@ mod floating;
 mod index;
 mod networks;
 mod packed;
+mod replay;
 mod rows;
 mod services;
 mod sessions;
@@ -50,11 +51,9 @@ pub use assignment::{Assignment, AssignmentError};
 pub use cached::CachedState;
 pub use cluster::authority::{CaRotation, OtherCa};
 pub use cluster::consistency::{ConsistencyCheck, Divergence};
-pub use cluster::downtime::ACCEPTED_DOWNTIME_SINCE;
 pub use cluster::epoch::{Absence, BeginEpochError, EpochOrigin, InitialNode};
 pub use cluster::lease::{Arming, EpochPhase, FailoverState, Lease, ManualFailoverReason};
 pub use cluster::reboots::RollingReboot;
-pub use cluster::removal::GUARDED_REMOVAL_SINCE;
 pub use cluster::shutdown::{Shutdown, ShutdownPhase};
 pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
 pub use cluster::users::{CredentialHash, MAX_USERS};
@@ -66,15 +65,14 @@ pub use firewalls::Resolver;
 pub use index::queue::QueueOrder;
 pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;
-pub use storage::shared::STORAGE_IDS_SINCE;
-pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation};
+pub use storage::volumes::{MAX_DIRECTORIES, VolumeLocation};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::authors::{OtherRelease, Release, ReleaseRecord};
 pub use workload::default_check::CheckRecord;
 pub use workload::fencing::FencingRecord;
 pub use workload::held_updates::UpdateHold;
-pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
+pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, Transit};
 pub use workload::manifests::{MAX_LISTED_MANIFESTS, ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
@@ -324,7 +322,7 @@ impl State {
     }
 
     fn execute(&mut self, index: u64, term: Term, entry: &Entry) -> Reply {
-        self.try_execute(index, term, entry).unwrap_or_else(|refusal| refusal.into_stored_reply(self.level()))
+        self.try_execute(index, term, entry).unwrap_or_else(|refusal| self.stored_refusal(refusal))
     }
 
     fn try_execute(&mut self, index: u64, term: Term, entry: &Entry) -> Result<Reply, Refusal> {

@@ -11,30 +11,34 @@
 //! submits it once the cluster has reached the level.
 //!
 //! Each agent sends an [`AgentInfo`] with its heartbeats. It holds whatever the leader must know about a host that
-//! needs no consensus. It is kept out of the state, because level 1 agents raise the level as soon as the rows show
-//! that all agents support the next one, which prevents downgrades. So the level that the state records for an agent is
-//! capped at the cluster's level.
+//! needs no consensus, and it does not depend on a registration. The level that the state records for an agent is capped
+//! at the cluster's level.
+//!
+//! Older data leaves a cluster below [`Level::PREVIOUS_RELEASE`]. Its level is then *outdated*, and these invariants hold:
+//!
+//! 1. An agent takes part in Raft, serves reads and renews a lease that it has. It proposes nothing and changes no unit.
+//! 2. The leader schedules nothing. It grants leases, and accepts only what older agents need to keep their VMs
+//!    running: see [`is_accepted_at_outdated_level`].
+//! 3. The leader raises the level without a delay, once every member supports it or is gone: see [`is_gone`]. An older
+//!    agent stops at that entry, so it must have no lease to lose.
+//! 4. That raise ends at [`Level::PREVIOUS_RELEASE`], and hosts can still be downgraded to that release.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use blixard_model::command::Command;
 use blixard_model::types::{Level, NodeId};
 
+use crate::lease::failover_wait;
 use crate::state::State;
 
 /// What an agent reports about itself to the leader. It must be sent again to every new leader.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AgentInfo {
-    /// The newest level that the agent supports.
+    /// The newest level that the agent supports, or 0 if the agent does not report it.
     pub supported_level: Level,
-    /// The level that the host's manifest is waiting for, if any.
+    /// The level that the agent or its host's manifest is waiting for, if any.
     pub awaited_level: Option<Level>,
-}
-
-/// The values assumed for a level 1 agent, which reports nothing.
-impl Default for AgentInfo {
-    fn default() -> Self {
-        Self { supported_level: Level::OLDEST, awaited_level: None }
-    }
 }
 
 /// A later level that the cluster may reach, and what the upgrade is waiting for.
@@ -72,7 +76,7 @@ impl Agents {
             return;
         }
         self.reported.retain(|node, _| state.nodes().contains_key(node));
-        let common = state.nodes().keys().map(|node| self.supported_by(*node)).min().unwrap_or(Level::OLDEST);
+        let common = state.nodes().keys().map(|node| self.supported_by(*node)).min().unwrap_or_default();
         if self.common.is_none_or(|(before, _)| before != common) {
             self.common = Some((common, now));
         }
@@ -80,7 +84,7 @@ impl Agents {
 
     /// Returns the newest level that a node's agent supports, or 0 if the node has not reported to this leader.
     fn supported_by(&self, node: NodeId) -> Level {
-        self.reported.get(&node).map_or(Level(0), |agent| agent.supported_level)
+        self.reported.get(&node).map_or_default(|agent| agent.supported_level)
     }
 
     /// Returns the members whose agents are not known to support `level`.
@@ -120,10 +124,41 @@ impl Agents {
         };
         Some(PendingUpgrade { level, lacking, awaited_by, rises_in })
     }
+
+    /// Returns the upgrade of a cluster with an outdated level to `minimum`. It is due once no node is lacking.
+    pub fn catch_up(&self, state: &State, minimum: Level, is_gone: impl Fn(NodeId) -> bool) -> PendingUpgrade {
+        let mut lacking = self.lacking(state, minimum);
+        lacking.retain(|node| !is_gone(*node));
+
+        let awaiting = self.reported.iter().filter(|(_, agent)| agent.awaited_level == Some(minimum));
+        let awaited_by = awaiting.map(|(node, _)| *node).collect();
+        let rises_in = lacking.is_empty().then_some(0);
+        PendingUpgrade { level: minimum, lacking, awaited_by, rises_in }
+    }
+}
+
+/// Returns whether a member is unreachable and has no lease left, after this leader has had no contact for `silence`.
+///
+/// A lease that has run out counts even if its epoch has not ended, because failover may be frozen.
+pub fn is_gone(state: &State, node: NodeId, silence: Duration) -> bool {
+    let arming = state.nodes().get(&node).and_then(|member| member.lease.live_arming());
+    !state.is_alive(node) && arming.is_none_or(|arming| silence >= failover_wait(state, node, arming.terms))
+}
+
+/// Returns whether the leader accepts `command` while the cluster's level is outdated.
+pub fn is_accepted_at_outdated_level(command: &Command) -> bool {
+    match command {
+        // A manifest may stop VMs that nothing would place again. A return would, at some earlier levels, ignore the
+        // newer volumes that the host has.
+        Command::OfferManifest { .. } | Command::OfferManifestHash { .. } | Command::ReturnNode { .. } => false,
+        _ => command.required_sender().is_some(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::types::{LeaseTerms, NodeEpoch};
+
     use super::*;
     use crate::state::tests::Fixture;
 
@@ -181,5 +216,37 @@ mod tests {
         assert_eq!((outlook.level, outlook.rises_in), (NEXT, Some(DAY - 10)));
         let (state, agents) = with_agents([Some(agent(0, None)), None, Some(agent(0, None))]);
         assert_eq!(agents.outlook(&state, DAY, 15), None, "there is nothing to wait for");
+    }
+
+    #[test]
+    fn an_outdated_level_waits_only_for_members_that_are_not_gone() {
+        let (state, agents) = with_agents([Some(agent(2, Some(NEXT))), Some(agent(0, None)), None]);
+        let upgrade = agents.catch_up(&state, NEXT, |node| node == NodeId(3));
+        assert_eq!((upgrade.lacking, upgrade.awaited_by, upgrade.rises_in), (vec![NodeId(2)], vec![NodeId(1)], None));
+
+        let upgrade = agents.catch_up(&state, NEXT, |node| node != NodeId(1));
+        assert_eq!((upgrade.level, upgrade.rises_in), (NEXT, Some(0)));
+    }
+
+    #[test]
+    fn an_unreachable_member_is_gone_only_once_it_has_no_lease() {
+        let mut fixture = Fixture::of_nodes(2);
+        let node = NodeId(2);
+        let wait = LeaseTerms::DEFAULT.wait();
+        assert!(!is_gone(&fixture.state, node, wait), "it is not recorded as unreachable yet");
+
+        fixture.decide(Command::SetNodeAlive { node, alive: false });
+        assert_eq!([wait / 2, wait].map(|silence| is_gone(&fixture.state, node, silence)), [false, true]);
+
+        fixture.decide(Command::Fence { node, epoch: NodeEpoch(1) });
+        assert!(is_gone(&fixture.state, node, Duration::ZERO));
+    }
+
+    #[test]
+    fn at_an_outdated_level_hosts_report_but_do_not_return() {
+        let node = NodeId(1);
+        assert!(is_accepted_at_outdated_level(&Command::Report { node, vms: Vec::new(), tasks: Vec::new() }));
+        assert!(!is_accepted_at_outdated_level(&Command::ReturnNode { node }));
+        assert!(!is_accepted_at_outdated_level(&Command::ConfirmDead { node, abandon_volumes: false }));
     }
 }

@@ -37,8 +37,8 @@ pub use handlers::instance::{GuestStream, Instances};
 use handlers::local_facts;
 pub use handlers::local_facts::{MemberStatus, PortStatus};
 pub use handlers::manifest_plan::plan_from_backup;
-pub(crate) use handlers::status::rebooted_without_quorum;
 use handlers::status::status;
+pub(crate) use handlers::status::unregistered_reboot;
 pub use handlers::task_output::TaskFiles;
 pub use middleware::auth::{AuthenticatedApi, Credential};
 pub use middleware::caller::Caller;
@@ -352,7 +352,7 @@ fn to_status(error: &ProposeError) -> Status {
         ProposeError::Stopped | ProposeError::NoServer => routing::not_here(text),
         ProposeError::OutcomeUnknown { .. } | ProposeError::NotConfirmed { .. } => Status::deadline_exceeded(text),
         ProposeError::TooLarge { .. } => Status::invalid_argument(text),
-        ProposeError::Limit(_) => Status::failed_precondition(text),
+        ProposeError::Limit(_) | ProposeError::OutdatedLevel(_) => Status::failed_precondition(text),
         ProposeError::Busy => Status::resource_exhausted(text),
     }
 }

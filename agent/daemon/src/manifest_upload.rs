@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_model::author::{AUTHORS_SINCE, Author};
-use blixard_model::command::{Command, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
+use blixard_model::command::{Command, ManifestOrigin, ManifestReply, Reply};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Hash, Level};
 use blixard_model::{format, limits};
 use fastcdc::v2020::FastCDC;
 
-/// The largest encoded manifest that is submitted in one log entry if the cluster does not support parts.
-const MAX_INLINE_BYTES: usize = 4 << 20;
 const MIN_PART_BYTES: usize = limits::MANIFEST_FILE.max / limits::MANIFEST_PARTS.max;
 const AVERAGE_PART_BYTES: usize = 2 * MIN_PART_BYTES;
 /// Delay between offers while another host uploads.
@@ -35,19 +33,9 @@ impl EncodedManifest {
         Self { hash: Hash::of(&bytes), bytes: bytes.into() }
     }
 
-    pub fn size(&self) -> usize {
-        self.bytes.len()
-    }
-
     /// Returns the feature level that the cluster needs for this manifest.
     pub fn level(&self) -> Level {
-        let of_size = if self.size() > MAX_INLINE_BYTES { MANIFEST_PARTS_SINCE } else { Level::OLDEST };
-        format::level_of_row(&self.bytes).max(of_size)
-    }
-
-    /// Returns the command that submits the whole manifest in one log entry.
-    pub fn inline_offer(&self, from: ManifestOrigin) -> Command {
-        Command::OfferManifest { manifest: format::decode_row(&self.bytes).expect("this agent encoded it"), from }
+        format::level_of_row(&self.bytes)
     }
 
     /// Splits the manifest at boundaries that depend on the content, so that an edit changes only the parts near it.

@@ -60,10 +60,6 @@ pub enum ImportError {
     #[error("cannot import a disk here: the volumes of {instance} belong on {node}\nhint: run the import on {node}")]
     Elsewhere { instance: InstanceId, node: String },
     #[error(
-        "the cluster is at feature level 1, which does not track volumes\nhint: upgrade Blixard on all hosts first"
-    )]
-    FeatureLevelTooLow,
-    #[error(
         "{} already exists\n\
          hint: an interrupted import leaves no partial volume; to add another volume, choose its name with --image; \
          to set this one aside, use --whole-disk with --replace",

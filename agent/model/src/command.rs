@@ -43,9 +43,7 @@ pub use reply::{CommandResponse, ManifestReply, Reply};
 pub use report::{CHECK_FINDINGS_SINCE, CheckFinding, InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 pub use request::{AuditAction, Request, TraceParent};
 pub use rollout::RolloutStep;
-pub use runners::{
-    IMAGE_DIGESTS_SINCE, INVENTORY_SINCE, ImageDigest, ImageDigests, RunnerInventory, RunnerPresence, RunnersDigest,
-};
+pub use runners::{ImageDigest, ImageDigests, RunnerInventory, RunnerPresence, RunnersDigest};
 pub use saved_files::{KEPT_FILES_SINCE, MAX_KEPT_FILES, MAX_SAVED_BYTES, SavedFiles};
 pub use scheduling::{RULES_SINCE, RelocationReason, SchedulingDecision};
 pub use task::{MAX_TASK_COMMAND_BYTES, ScheduledRun, TaskOptions, TaskSpec};

@@ -35,9 +35,7 @@ mod suspension_record;
 mod tests;
 
 pub use protocol::{FenceRefusal, FenceReply, FenceRequest, FenceStatus, Stage, Unable};
-pub use suspension_record::{
-    SUSPENSION_SINCE, SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy,
-};
+pub use suspension_record::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
 
 /// Maximum number of instances allowed at once: a status must fit in one packet.
 pub const MAX_ALLOWED: usize = 1024;

@@ -15,7 +15,6 @@ mod disk_limits;
 mod encoding;
 pub mod firewalls;
 mod json;
-mod legacy;
 mod migration;
 pub mod networks;
 pub mod nodes;

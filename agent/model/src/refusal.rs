@@ -5,7 +5,7 @@
 //!
 //! | feature level | `apply` stores | the text comes from |
 //! | --- | --- | --- |
-//! | 1 to 6 | a sentence | `legacy`, which is frozen |
+//! | 1 to 6 | a sentence | the core's `state/replay`, which is frozen |
 //! | 7 and later | the [`Refusal`] | `message`, outside `apply`; free to change |
 
 use std::fmt;
@@ -23,7 +23,6 @@ use crate::types::{
 
 mod code;
 mod copy;
-mod legacy;
 mod message;
 mod migration;
 
@@ -204,11 +203,8 @@ impl InstanceList {
 }
 
 impl Refusal {
-    /// Returns the reply that `apply` stores at this feature level, which is `None` before the bootstrap.
-    pub fn into_stored_reply(mut self, level: Option<Level>) -> Reply {
-        if level < Some(self.since()) {
-            return Reply::Refused(self.legacy_text());
-        }
+    /// Returns the reply that `apply` stores.
+    pub fn into_stored_reply(mut self) -> Reply {
         // These strings quote the command, which may be megabytes long. All other fields are bounded by their types.
         match &mut self {
             Self::InvalidManifest { path, reason } | Self::InvalidVm { path, reason } => {

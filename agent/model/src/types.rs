@@ -216,8 +216,11 @@ number_newtype!(
 );
 
 impl Level {
-    /// The level that every agent supports.
+    /// The level of the oldest stored data.
     pub const OLDEST: Self = Self(1);
+    /// The newest level of the previous release. An agent runs VMs only from this level on, so only the code for stored
+    /// data knows earlier ones.
+    pub const PREVIOUS_RELEASE: Self = Self(11);
     /// The newest level that this agent supports.
     pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 13 } else { 12 });
 }

@@ -103,7 +103,7 @@ fn host(machine: &Machine, config: &Config, manifest: &Manifest) -> (NodeName, N
         capabilities: manifest.vms.values().flat_map(|spec| &spec.needs).cloned().collect::<BTreeSet<_>>(),
         ..NodeInfo::new(config.allocatable(resources), &machine.system)
     };
-    (config.name().clone(), config.role(), config.resources.overcommit().apply(Level::NEWEST, info))
+    (config.name().clone(), config.role(), config.resources.overcommit().apply(info))
 }
 
 /// Places the VMs, and estimates the loss of each host. Returns a line for each loss that more capacity

@@ -40,7 +40,7 @@ pub struct ScheduledTaskArgs {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LastRun {
     at: Duration,
-    /// The hash of its calendar. It is unknown below feature level 7.
+    /// The hash of its calendar. It is unknown for a run that an early release has stored.
     calendar: Option<Hash>,
 }
 

@@ -11,7 +11,7 @@ use blixard_host::relay::{Comparison, Progress, ReplicationStatus, Request, Resp
 use blixard_host::volumes::VolumeDir;
 use blixard_model::command::VolumeDirectory;
 use blixard_model::replication::{CopyReport, CopyState, Order};
-use blixard_model::types::{Level, Timestamp};
+use blixard_model::types::Timestamp;
 use blixard_testkit::agents::{Host, manifest, wait_for};
 use cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says, db, finish};
 use rustix::process::{Pid, Signal, kill_process};
@@ -320,18 +320,6 @@ async fn a_worker_that_reaches_no_server_reports_its_waiting_writes() {
     cluster.set_status(ALPHA, &ReplicationStatus { writes_wait: true, ..ReplicationStatus::default() });
     let error = cluster.until("status", "the writes of db-0 on alpha wait").await.text;
     assert!(error.contains("no server responded"), "{error}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn volumes_do_not_move_while_an_agent_is_too_old() {
-    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
-    hosts[ALPHA].traits.max_level = Level(6);
-    let cluster = Cluster::of(hosts, 1).await;
-    cluster.until("status", "once Blixard is upgraded on alpha").await;
-    for line in ["vm move db --to beta", "node drain alpha --with-volumes", "rollout reboot --with-volumes"] {
-        assert_says(&cluster.run(line).await, 1, &["requires feature level 7", "upgrade Blixard on alpha"]);
-    }
-    assert_says(&cluster.run("status").await, 0, &["db-0 running alpha"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use blixard_cluster::pki::user;
 use blixard_cluster::pki::user_port::API_NAME;
 use blixard_daemon::api::middleware::permissions;
-use blixard_model::types::{Level, UserRole};
+use blixard_model::types::UserRole;
 use blixard_proto::api as proto;
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::rpc::Rpc;
@@ -308,23 +308,6 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
     assert!(
         expect_error(&["--host", &closed, "--identity", "/dev/zero", "status"], 2).contains("the limit is 65536 bytes")
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_first_user_raises_the_feature_level_but_an_audited_action_does_not() {
-    let [mut host] = Host::uninitialised(["alpha"]);
-    host.traits.max_level = Level(5);
-    host.level_after = 3600;
-    let [UserPortHost { mut host, agent, .. }] = start([host]).await;
-    agent.stop().await;
-    host.traits.max_level = Level::NEWEST;
-    let [alpha] = start([host]).await;
-    let level = async || alpha.agent.wait_until_healthy().await.cluster.unwrap().feature_level;
-    alpha.run_local("node cordon alpha");
-    alpha.agent.client().await.remove_user(proto::RemoveUserRequest { name: "nobody".to_owned() }).await.unwrap_err();
-    assert_eq!((level().await, alpha.audited_actions().len()), (5, 0));
-    alpha.add_user("viewer");
-    assert_eq!((level().await, alpha.audited_actions().len()), (6, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -116,11 +116,6 @@ pub enum JobError {
          this host"
     )]
     LostWithCopy { instance: InstanceId, node: String, date: String },
-    #[error(
-        "restoring on another host requires feature level 7\nhint: run `blixard node confirm-dead {node} \
-         --abandon-volumes`, and restore on the host where the VM then starts"
-    )]
-    LevelTooLow { node: String },
     #[error("{0} already has volumes on this host\nhint: choose another name with --as, or add --replace")]
     Exists(InstanceId),
     #[error("{0} has already run in this cluster\nhint: choose another name with --as, or stop it and add --replace")]

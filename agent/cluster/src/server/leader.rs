@@ -115,6 +115,10 @@ impl Server {
 
         self.check_feature_level();
         self.check_followers();
+        if self.is_level_outdated() {
+            return;
+        }
+
         if self.ticks >= self.lead.next_consistency_tick {
             self.lead.next_consistency_tick = self.ticks + self.consistency_check_ticks;
             if self.has_changed_since_check() {
@@ -291,6 +295,10 @@ impl Server {
             return None;
         }
 
+        if let Some(refusal) = self.refuse_at_outdated_level(command) {
+            return Some(refusal);
+        }
+
         let clock = self.clock();
         let view = self.view.read();
         let objection = match *command {
@@ -323,7 +331,7 @@ impl Server {
     }
 
     /// Returns whether `node` is this leader, or has recently made contact with it.
-    fn is_reachable(&self, node: NodeId) -> bool {
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         node == self.node_id || self.liveness.is_reachable(node, self.ticks, UNREACHABLE_TICKS)
     }
 

@@ -13,7 +13,7 @@ use blixard_model::types::{ClientId, RaftId, Timestamp};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::{AttemptError, Handle, Input, NO_ENTRY_INDEX, Proposal, Waiter, now};
+use super::{AttemptError, Handle, Input, NO_ENTRY_INDEX, OutdatedLevel, Proposal, Waiter, now};
 use crate::transport::ForwardError;
 
 /// Timeout for a proposal or a linearizable read.
@@ -45,6 +45,8 @@ pub enum ProposeError {
     TooLarge { bytes: usize },
     #[error(transparent)]
     Limit(Excess),
+    #[error("nothing was changed")]
+    OutdatedLevel(#[source] OutdatedLevel),
     #[error("this agent is overloaded; hint: try again")]
     Busy,
     #[error("this agent is stopping; hint: try again on another host")]
@@ -65,8 +67,8 @@ impl Handle {
     /// The command is applied at most once, however often it is retried.
     ///
     /// # Errors
-    /// Fails within [`PROPOSAL_TIMEOUT`], unless a leader is applying a manifest. Only `OutcomeUnknown` leaves open
-    /// whether the command took effect.
+    /// Fails within [`PROPOSAL_TIMEOUT`], unless a leader is applying a manifest or has just raised an outdated level.
+    /// Only `OutcomeUnknown` leaves open whether the command took effect.
     pub async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         self.propose_for(command, None, None).await
     }
@@ -81,6 +83,8 @@ impl Handle {
         action: Option<AuditAction>,
         trace: Option<TraceParent>,
     ) -> Result<CommandResponse, ProposeError> {
+        self.wait_until_writable().await?;
+
         let started = Instant::now();
         let mut deadline = started + PROPOSAL_TIMEOUT;
 

@@ -7,7 +7,7 @@ use blixard_proto::peer as proto;
 /// Maximum number of nodes listed: more than an operator reads, and few enough to send repeatedly.
 const MAX_LISTED_NODES: usize = 100;
 
-/// Encodes an agent's information. Returns `None` for the default value, as first-level agents send nothing.
+/// Encodes an agent's information. Returns `None` for that of an agent which has sent nothing.
 pub fn encode(agent: AgentInfo) -> Option<proto::Agent> {
     let AgentInfo { supported_level: understands, awaited_level: awaits } = agent;
     let encoded = proto::Agent { understands: understands.0, awaits: awaits.unwrap_or_default().0 };

@@ -283,7 +283,7 @@ impl Peer for PeerService {
 ///
 /// The cluster's level is no guarantee: the sender may have been downgraded since the level was raised.
 fn readable_at(outcome: Vec<u8>, level: Level) -> Vec<u8> {
-    if format::level_of_row(&outcome) <= level.max(Level::OLDEST) {
+    if format::level_of_row(&outcome) <= level {
         return outcome;
     }
     let CommandResponse { index, reply } = format::decode_row(&outcome).expect("this agent encoded the response");

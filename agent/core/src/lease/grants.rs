@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_model::command::Command;
-use blixard_model::fence::SUSPENSION_SINCE;
 use blixard_model::types::{BootTime, Failover, LeaseTerms, Need, NodeEpoch, NodeId};
 
 use crate::state::{Arming, FailoverState, State};
@@ -139,7 +138,7 @@ impl Grants {
         }
 
         // Nodes return from a network failure one after another, so none is fenced right after a freeze.
-        let awaits_return = state.failover_state() == FailoverState::Enabled && state.level() >= Some(SUSPENSION_SINCE);
+        let awaits_return = state.failover_state() == FailoverState::Enabled;
         let not_before = match self.frozen_at {
             Some(frozen_at) if awaits_return => frozen_at.after(RETURN_TIMEOUT),
             _ => BootTime::default(),

@@ -37,8 +37,13 @@ impl Liveness {
 
     /// Returns whether the node has made no contact for `ticks`, as far as this leader knows.
     pub fn is_unreachable_for(&self, node: NodeId, now_tick: u64, ticks: u64) -> bool {
+        self.ticks_without_contact(node, now_tick) >= ticks
+    }
+
+    /// Returns the ticks since the node's last contact, or else since the start of the term.
+    pub fn ticks_without_contact(&self, node: NodeId, now_tick: u64) -> u64 {
         let contact = self.last_contact.get(&node).copied().unwrap_or(self.since);
-        now_tick.saturating_sub(contact) >= ticks
+        now_tick.saturating_sub(contact)
     }
 
     /// Returns the decisions for nodes that have made no contact for `timeout_ticks`, and for nodes that are back.

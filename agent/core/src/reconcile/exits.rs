@@ -1,47 +1,21 @@
-//! How the exits of instances and tasks are reported at the cluster's feature level.
+//! How the exits of instances are reported.
 
 use blixard_model::command::InstancePhase;
-use blixard_model::types::{Exit, InstanceId, Level};
+use blixard_model::types::{Exit, InstanceId};
 use blixard_model::unit::Observed;
 
-use crate::state::{Placement, State};
+use crate::state::Placement;
 
-/// The level from which all servers can read an [`Exit::Cause`]. Below it, the cause is sent as a message.
-const CAUSES_SINCE: Level = Level(7);
-
-fn knows_causes(state: &State) -> bool {
-    state.level() >= Some(CAUSES_SINCE)
-}
-
-/// Returns `exit` in a form that all servers can read.
-pub(super) fn at_level(state: &State, exit: Exit) -> Exit {
-    if knows_causes(state) { exit } else { exit.without_cause() }
-}
-
-/// Returns the cause that [`at_level`] drops, as text.
-pub(super) fn lost_cause(state: &State, exit: Exit) -> Option<String> {
-    if knows_causes(state) { None } else { exit.cause().map(|cause| cause.to_string()) }
-}
-
-/// Returns the message for an instance that has exited with `exit`.
+/// Returns the recorded message of an instance whose `exit` the cluster knows already.
 ///
-/// After a reboot of the host the exit comes from the placement, whose message is then the only record of the cause.
-pub(super) fn message(state: &State, placement: &Placement, exit: Exit) -> Option<String> {
+/// After a reboot of the host the exit comes from the placement, whose message may be the only record of the cause.
+pub(super) fn message(placement: &Placement, exit: Exit) -> Option<String> {
     let is_reported = placement.is_finished() && placement.phase == InstancePhase::Ended(exit);
-    lost_cause(state, exit).or_else(|| is_reported.then(|| placement.message.clone()))
+    is_reported.then(|| placement.message.clone())
 }
 
 /// Returns the exit of the last run of an instance that is reported to be in `phase`.
-pub(super) fn last(
-    state: &State,
-    id: &InstanceId,
-    placement: &Placement,
-    observed: &Observed,
-    phase: InstancePhase,
-) -> Option<Exit> {
-    if !knows_causes(state) {
-        return None;
-    }
+pub(super) fn last(id: &InstanceId, placement: &Placement, observed: &Observed, phase: InstancePhase) -> Option<Exit> {
     let generation = placement.unit.generation;
     let stopped = observed.stopped.get(id);
     if placement.stopping {

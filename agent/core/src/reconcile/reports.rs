@@ -3,20 +3,21 @@
 use blixard_model::command::{
     CHECK_FINDINGS_SINCE, CheckFinding, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport,
 };
-use blixard_model::migration::{self, Mobility};
-use blixard_model::types::{Exit, InstanceId, Level, NodeId, TaskId};
+use blixard_model::migration::Mobility;
+use blixard_model::types::{Exit, InstanceId, NodeId, TaskId};
 use blixard_model::unit::{DiskFault, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
 
-use super::{KnownAttempts, exits, final_exit, health, is_in_armed_epoch, starts, tasks_here};
+use super::{KnownAttempts, exits, final_exit, health, held_updates, is_in_armed_epoch, starts, tasks_here};
 use crate::state::{Placement, State, Task};
 
-/// The feature level from which a node reports pauses and consecutive exits.
-const PAUSE_REPORTS_SINCE: Level = Level(4);
 /// The message of an instance that is paused for lack of space.
 pub(super) const DISK_FULL: &str =
     "the host's disk is full; hint: free some space, and the guest resumes automatically";
 /// The message of an instance that is paused because its writes fail.
 const DISK_FAILING: &str = "the guest's writes fail with IO errors; hint: see `blixard status`";
+/// The message of an instance that is held after the restore of an older release's backup.
+const DATA_IS_NEWER: &str = "its data was last used by a runner that was deployed after the restored state; hint: deploy \
+                             that runner again, or wait for the next feature level to choose another";
 
 /// Returns reports for this node's instances and tasks whose state differs from the cluster's record.
 #[must_use]
@@ -87,16 +88,8 @@ impl Reporter<'_> {
         let failure = self.failure(id, placement);
         let phase = self.vm_phase(id, placement, !failure.is_empty());
         let message = self.vm_message(id, placement, phase, failure);
-
-        // The message comes first, because it carries the cause of an exit that a lower feature level drops here.
-        let phase = match phase {
-            InstancePhase::Ended(exit) => InstancePhase::Ended(exits::at_level(self.state, exit)),
-            phase => phase,
-        };
-        let consecutive_exits = match health::crash_loop(id, placement, self.observed) {
-            Some(crash_loop) if self.reports_pauses() => crash_loop.exits,
-            _ => 0,
-        };
+        let consecutive_exits =
+            health::crash_loop(id, placement, self.observed).map_or(0, |crash_loop| crash_loop.exits);
 
         VmReport {
             instance: id.clone(),
@@ -105,7 +98,7 @@ impl Reporter<'_> {
             restarts: health::restarts(placement, self.observed.vms.get(id)),
             message,
             ends: consecutive_exits,
-            last_exit: exits::last(self.state, id, placement, self.observed, phase),
+            last_exit: exits::last(id, placement, self.observed, phase),
             mobility: self.mobility(id, phase),
             finding: self.finding(id, placement, phase).map(Box::new),
         }
@@ -147,8 +140,8 @@ impl Reporter<'_> {
     fn vm_phase(&self, id: &InstanceId, placement: &Placement, has_failed: bool) -> InstancePhase {
         let observed = self.observed;
         let vm = observed.vms.get(id);
-        let has_disk_fault = self.reports_pauses() && observed.disk_faults.contains_key(id);
-        let is_paused = self.reports_pauses() && observed.paused.contains(id);
+        let has_disk_fault = observed.disk_faults.contains_key(id);
+        let is_paused = observed.paused.contains(id);
         let is_as_placed = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| placement.has_unit(unit));
 
         match phase_of(placement, vm, has_failed) {
@@ -170,32 +163,36 @@ impl Reporter<'_> {
         match phase {
             InstancePhase::Unready => observed.unready.get(id).map_or_default(|unready| unready.why.clone()),
             InstancePhase::Paused => match observed.disk_faults.get(id) {
-                Some(DiskFault::Full) if self.reports_pauses() => DISK_FULL.to_owned(),
-                Some(DiskFault::Failing) if self.reports_pauses() => DISK_FAILING.to_owned(),
-                _ => String::new(),
+                Some(DiskFault::Full) => DISK_FULL.to_owned(),
+                Some(DiskFault::Failing) => DISK_FAILING.to_owned(),
+                None => String::new(),
             },
             // The error of an earlier failed start no longer applies.
             InstancePhase::Running => {
                 observed.faults.get(id).map_or_default(|fault| fault.chars().take(MAX_MESSAGE_CHARS).collect())
             }
+            InstancePhase::Starting if self.has_unreported_hold(id, placement) => DATA_IS_NEWER.to_owned(),
             InstancePhase::Starting if failure.is_empty() => starts::reason(id, placement, observed, self.attempts),
-            InstancePhase::Ended(exit) => exits::message(self.state, placement, exit).unwrap_or(failure),
+            InstancePhase::Ended(exit) => exits::message(placement, exit).unwrap_or(failure),
             _ => failure,
         }
+    }
+
+    /// Returns whether this host refuses to start an instance, at a feature level that cannot record a hold.
+    fn has_unreported_hold(&self, id: &InstanceId, placement: &Placement) -> bool {
+        !self.state.orders_runners()
+            && held_updates::running_unit(id, self.observed).is_none()
+            && held_updates::hold(self.state, id, placement, self.observed).is_some()
     }
 
     /// Returns whether and where a guest can migrate, once that should be reported.
     fn mobility(&self, id: &InstanceId, phase: InstancePhase) -> Option<Mobility> {
         // A guest must not migrate before it has booted, so its mobility needs no report of its own until then.
         let is_booting = phase == InstancePhase::Starting || self.observed.booting.contains(id);
-        if is_booting || self.state.level() < Some(migration::SINCE) {
+        if is_booting {
             return None;
         }
         self.observed.mobility.get(id).copied()
-    }
-
-    fn reports_pauses(&self) -> bool {
-        self.state.level() >= Some(PAUSE_REPORTS_SINCE)
     }
 
     /// Returns the report of a task whose phase has changed, or whose stop is complete.
@@ -214,15 +211,8 @@ impl Reporter<'_> {
 
         let failure = self.attempts.failure(&name);
         let is_ours = task.phase.is_none() || self.attempts.reported_running.contains(&id);
-        let report = match task_phase(unit, is_ours, !failure.is_empty()) {
-            TaskPhase::Running => TaskReport { task: id, phase: TaskPhase::Running, message: failure },
-            TaskPhase::Ended(exit) => TaskReport {
-                task: id,
-                phase: TaskPhase::Ended(exits::at_level(self.state, exit)),
-                message: exits::lost_cause(self.state, exit).unwrap_or(failure),
-            },
-        };
-        (task.phase != Some(report.phase)).then_some(report)
+        let phase = task_phase(unit, is_ours, !failure.is_empty());
+        (task.phase != Some(phase)).then_some(TaskReport { task: id, phase, message: failure })
     }
 }
 

@@ -13,6 +13,7 @@ use blixard_model::network::{self, Directory};
 use blixard_model::types::{Need, NodeId, Priority, RaftId, VmName};
 use serde::{Deserialize, Serialize};
 
+use super::replay::levels::INVENTORY_SINCE;
 use super::rows::{Dirty, RowError};
 use super::{Counters, RowChange, State, Table};
 
@@ -66,7 +67,11 @@ impl State {
             applied,
             rows,
             needs: self.needs().clone(),
-            runners_digest: self.runners_digest().unwrap_or_default(),
+            runners_digest: if self.level() >= Some(INVENTORY_SINCE) {
+                self.runners_digest
+            } else {
+                RunnersDigest::default()
+            },
             directory: (self.level() >= Some(network::SINCE)).then(|| Box::new(self.network_directory(node))),
         }
     }

@@ -3,8 +3,7 @@
 use blixard_model::types::Level;
 use serde::{Deserialize, Serialize};
 
-use super::storage::volumes;
-use super::workload::rollouts;
+use crate::state::replay::levels::{ROLLOUTS_SINCE, VOLUMES_SINCE};
 
 /// A table of the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -104,8 +103,8 @@ impl Table {
             | Self::Tokens
             | Self::Leases
             | Self::Events => Level::OLDEST,
-            Self::Kept | Self::Directories => volumes::SINCE,
-            Self::Rollouts | Self::Earlier | Self::Reboots => rollouts::SINCE,
+            Self::Kept | Self::Directories => VOLUMES_SINCE,
+            Self::Rollouts | Self::Earlier | Self::Reboots => ROLLOUTS_SINCE,
             Self::Occasions => Level(4),
             Self::Files => Level(5),
             Self::Users | Self::Traces => Level(6),

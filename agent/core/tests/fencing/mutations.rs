@@ -6,7 +6,7 @@ use blixard_core::reconcile::UnitAction;
 use blixard_core::state::{Cluster, Instance, Lease, State, Table};
 use blixard_model::command::{Command, Entry, Reply};
 use blixard_model::format;
-use blixard_model::types::{Availability, Failover, InstanceId, Level, NodeId, Term};
+use blixard_model::types::{Availability, Failover, InstanceId, NodeId, Term};
 use blixard_model::unit::{Observed, UnitChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -127,12 +127,6 @@ impl Mutation {
             Self::ForgetsTheAbsent => edited(&begun, Table::Cluster, |_, cluster: &mut Cluster| cluster.absent.clear()),
             _ => begun,
         }
-    }
-
-    /// Returns the state from which a leader decides about leases, if the mutation changes it.
-    pub fn lease_state(self, state: &State) -> Option<State> {
-        let downgrade = |_: &[u8], cluster: &mut Cluster| cluster.level = Level(7);
-        (self == Self::FencesReturningHosts).then(|| edited(state, Table::Cluster, downgrade))
     }
 
     /// Mutates an agent's unit actions.

@@ -10,7 +10,7 @@ use blixard_core::lease::{Grants, Liveness};
 use blixard_core::membership::{self, MembershipStep};
 use blixard_core::schedule::maintenance::reboots;
 use blixard_core::schedule::schedule;
-use blixard_core::state::{Arming, State};
+use blixard_core::state::{Arming, FailoverState, State};
 use blixard_model::command::{Command, Entry};
 use blixard_model::types::{BootTime, ClusterEpoch, NodeEpoch, NodeId, RaftId, Term, Timestamp};
 use blixard_testkit::log_image::Image;
@@ -242,9 +242,11 @@ impl Server {
     /// Returns the leader's decisions about leases.
     fn lease_decisions(&mut self, now: BootTime) -> Vec<Command> {
         let Self { state, liveness, ticks, grants, .. } = self;
-        let mutated = self.mutation.lease_state(state);
-        let mut decisions = grants.decide(
-            mutated.as_ref().unwrap_or(state),
+        // A leader that forgets a freeze does not wait for the hosts to return after it.
+        let is_frozen = matches!(state.failover_state(), FailoverState::Frozen { .. });
+        let mut forgotten = (is_frozen && self.mutation == Mutation::FencesReturningHosts).then(|| grants.clone());
+        let mut decisions = forgotten.as_mut().unwrap_or(&mut *grants).decide(
+            state,
             |node| liveness.is_unreachable_for(node, *ticks, UNREACHABLE_TIMEOUT_TICKS),
             now,
         );

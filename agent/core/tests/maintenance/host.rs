@@ -282,7 +282,8 @@ impl Host {
         if self.system.is_some() {
             info.capabilities = SHARED_STORAGE.iter().chain(&NEEDS).map(|need| need.parse().unwrap()).collect();
         }
-        if let Some((gaps, examined)) = self.gaps.as_ref().zip(state.runners_digest()) {
+        if let Some(gaps) = &self.gaps {
+            let examined = state.runners_digest();
             info.capabilities = state.needs() - &gaps.needs;
             let unavailable =
                 gaps.runners.iter().filter(|runner| state.vm_of_runner(runner).is_some()).cloned().collect();

@@ -215,7 +215,7 @@ pub fn load_backup(file: &Path, config: Config, understands: Level) -> Result<Re
 /// Returns the header of a backup and the state in it. `understands` is the newest feature level of this agent.
 fn read_state(file: &Path, understands: Level, secrets: &Secrets) -> Result<(BackupHeader, State), RecoveryError> {
     let mut loader = StateLoader::default();
-    let mut level = Level(0);
+    let mut level = Level::default();
     let mut files = Vec::new();
     let take = |(table, key, value): (Table, &[u8], &[u8])| match table {
         Table::Files => files.push((key.to_vec(), value.to_vec())),

@@ -283,12 +283,16 @@ where
         let config = self.config.clone();
         let initial_enrollment = enrollment.clone();
         let founded = handle.wait_for_cluster();
+        let api = self.api.clone();
+        let supported = wait_for_supported_level(&handle, &config, &api);
         let connected = connect_units(self.units.clone(), &self.connect, &config, &self.api);
         let same_cluster = initial_enrollment.check_cluster(&config, self.secrets.as_ref());
-        tokio::pin!(same_cluster, founded, connected);
+        tokio::pin!(same_cluster, founded, supported, connected);
         let mut is_cluster_checked = false;
         let mut is_member = false;
+        let mut is_supported = false;
         let mut is_reconciling = false;
+        let mut first_trigger = OfferTrigger::Start;
 
         let result = loop {
             tokio::select! {
@@ -300,14 +304,18 @@ where
                 known = &mut founded, if !is_member => {
                     is_member = true;
                     // If the event loop exited instead, `ended` yields the cause.
-                    if known.is_ok() {
-                        if store.is_none() {
-                            self.stage.send_replace(Stage::Member(handle.clone()));
-                        }
-                        self.offer(&handle, OfferTrigger::Start, &mut offering);
+                    if known.is_ok() && store.is_none() {
+                        self.stage.send_replace(Stage::Member(handle.clone()));
                     }
                 }
-                units = &mut connected, if is_member && !is_reconciling => {
+                waited = &mut supported, if is_member && !is_supported => {
+                    is_supported = true;
+                    if let Err(error) = waited {
+                        break stop(&handle, &mut ended).await.and(Err(error));
+                    }
+                    self.offer(&handle, first_trigger, &mut offering);
+                }
+                units = &mut connected, if is_supported && !is_reconciling => {
                     is_reconciling = true;
                     let started = match units {
                         Ok(units) => {
@@ -336,7 +344,10 @@ where
                         }
                         break stop(&handle, &mut ended).await;
                     }
-                    Some(Control::Reload) => self.offer(&handle, OfferTrigger::Reload, &mut offering),
+                    Some(Control::Reload) if is_supported => self.offer(&handle, OfferTrigger::Reload, &mut offering),
+                    Some(Control::Reload) if is_member => first_trigger = OfferTrigger::Reload,
+                    // The first offer reads the new manifest anyway.
+                    Some(Control::Reload) => {}
                 },
             }
         };
@@ -367,6 +378,15 @@ where
         tasks.spawn(suspension::report(held.clone(), handle.clone()));
         LeaseLink { held, registered }
     }
+}
+
+/// Waits while the cluster's feature level is outdated; see [`blixard_core::upgrade`]. The manifest is offered, and the
+/// host is registered and reconciled, only afterwards.
+async fn wait_for_supported_level(handle: &Handle, config: &Config, api: &api::Service) -> Result<(), AgentError> {
+    // Meanwhile, the boot ID lets `status` show that this host's VMs have ended with a reboot.
+    api.set_boot(boot::boot(&config.node.run_dir).map_err(AgentError::Boot)?);
+    handle.await_level(handle.minimum_level()).await;
+    Ok(())
 }
 
 /// Returns this host's units. The first call connects to systemd and makes the units available to the API.

@@ -1,7 +1,6 @@
 //! CPU overcommit: how many vCPUs a host offers for each of its CPUs.
 
 use blixard_model::command::NodeInfo;
-use blixard_model::types::Level;
 use serde::Deserialize;
 
 use super::ResourceOverrides;
@@ -17,13 +16,11 @@ impl Overcommit {
     const NONE: Self = Self { percent: 100 };
     const DEFAULT: Self = Self { percent: 400 };
 
-    /// Applies the ratio to a registration that has one vCPU per CPU, for a cluster at the given feature level.
-    ///
-    /// An older cluster cannot limit a single instance to the host's CPUs, so it gets no overcommit.
-    pub fn apply(self, cluster: Level, mut info: NodeInfo) -> NodeInfo {
+    /// Applies the ratio to a registration that has one vCPU per CPU.
+    pub fn apply(self, mut info: NodeInfo) -> NodeInfo {
         let cpus = info.resources.cpus;
         let vcpus = u32::try_from(u64::from(cpus) * u64::from(self.percent) / 100).unwrap_or(u32::MAX);
-        if cluster >= Level(7) && vcpus > cpus {
+        if vcpus > cpus {
             info.resources.cpus = vcpus;
             info.max_vcpus = Some(cpus);
         }
@@ -55,21 +52,20 @@ impl ResourceOverrides {
 mod tests {
     use std::path::Path;
 
-    use blixard_model::format::level_of;
     use blixard_model::types::Resources;
 
     use super::*;
     use crate::config::{Config, ConfigError};
 
     /// Returns the registration of a machine with 6 CPUs.
-    fn registered(resources: &str, level: u64) -> Result<NodeInfo, ConfigError> {
+    fn registered(resources: &str) -> Result<NodeInfo, ConfigError> {
         let text = format!(
             "node.name = 'alpha'\ncluster.servers = ['alpha@10.0.0.1:7420']\ncluster.secret_file = '/run/secret'\n\
              [resources]\n{resources}"
         );
         let config = Config::parse(Path::new("config.toml"), &text)?;
         let offered = config.allocatable(Resources { cpus: 6, memory_mib: 4608, disk_mib: 2048 });
-        Ok(config.resources.overcommit().apply(Level(level), NodeInfo::new(offered, "x86_64-linux")))
+        Ok(config.resources.overcommit().apply(NodeInfo::new(offered, "x86_64-linux")))
     }
 
     #[test]
@@ -83,24 +79,16 @@ mod tests {
             ("cpus = 16", 16, None),
             ("cpus = 4\ncpu_overcommit = 2", 8, Some(4)),
         ] {
-            let info = registered(resources, 7).unwrap();
+            let info = registered(resources).unwrap();
             let expected = Resources { cpus, memory_mib: 4096, disk_mib: 1024 };
             assert_eq!((info.resources, info.max_vcpus), (expected, max_vcpus), "{resources}");
         }
     }
 
     #[test]
-    fn an_older_cluster_gets_the_registration_of_its_own_level() {
-        for resources in ["", "cpu_overcommit = 8"] {
-            let info = registered(resources, 6).unwrap();
-            assert_eq!((info.resources.cpus, level_of(&info)), (6, Level::OLDEST), "{resources}");
-        }
-    }
-
-    #[test]
     fn a_ratio_outside_the_range_is_refused() {
         for ratio in ["0", "0.5", "-4", "101", "nan", "inf"] {
-            let error = registered(&format!("cpu_overcommit = {ratio}"), 7).unwrap_err().to_string();
+            let error = registered(&format!("cpu_overcommit = {ratio}")).unwrap_err().to_string();
             assert!(error.contains("from 1 to 100"), "{ratio}: {error}");
         }
     }

@@ -8,10 +8,10 @@ use blixard_cluster::server::{Handle, ProposeError};
 use blixard_core::state::MAX_LISTED_MANIFESTS;
 use blixard_host::fence;
 use blixard_model::author::Author;
-use blixard_model::command::{CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
+use blixard_model::command::{CommandResponse, ManifestOrigin, ManifestReply, Reply};
 use blixard_model::manifest::{Manifest, ManifestError};
 use blixard_model::runner_history::ChoiceNumber;
-use blixard_model::types::{Hash, Level};
+use blixard_model::types::Hash;
 use blixard_model::{limits, untrusted};
 use blixard_proto::api::{Freshness, ListManifestsReply, ListManifestsRequest, Problem, RollbackQuery};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -157,7 +157,7 @@ impl Offer {
         let number = ManifestNumberFile::of(&self.config).number_of(&self.handle, manifest.hash).await?;
         let node = self.handle.node();
         let ordinary = ManifestOrigin::Host { node, activated: *activated, authority, carried: 0, number };
-        let Some(deliberate) = self.deliberate_origin(file, declared, number).await? else {
+        let Some(deliberate) = self.deliberate_origin(file, declared, number)? else {
             return self.propose(declared, ordinary).await.map(Some);
         };
 
@@ -172,7 +172,7 @@ impl Offer {
     }
 
     /// Returns whether the agent has merely restarted, and its manifest was current but is no longer in the history.
-    /// Below feature level 11, the history has only the listed manifests.
+    /// A history that an early release has stored has only the listed manifests.
     async fn is_forgotten(&self, declared: &DeclaredManifest) -> Result<bool, Failure> {
         if declared.activated || declared.current_index == 0 {
             return Ok(false);
@@ -186,7 +186,7 @@ impl Offer {
 
     /// Returns the origin with which an earlier manifest replaces the current one, if this switch may be a deliberate
     /// rollback. It is one if the host declared the current manifest until now; otherwise it has merely missed an update.
-    async fn deliberate_origin(
+    fn deliberate_origin(
         &self,
         file: &ManifestFile,
         declared: &DeclaredManifest,
@@ -197,14 +197,6 @@ impl Offer {
             return Ok(None);
         }
         let node = self.handle.node();
-
-        // A cluster at the oldest level must be told explicitly to make the manifest current. If another manifest
-        // becomes current between this read and the offer, the offer replaces it.
-        if self.handle.read(|state, _| state.level())? <= Some(Level::OLDEST) {
-            self.handle.barrier().await?;
-            let authority = self.current_manifest_index(before)?.is_some();
-            return Ok(Some(ManifestOrigin::Host { node, activated: true, authority, carried: 0, number }));
-        }
 
         // An operator may have made it current again since the last offer. Only servers know that.
         let carried = self.current_manifest_index(before)?.unwrap_or(declared.current_index);
@@ -220,9 +212,6 @@ impl Offer {
 
     async fn propose(&self, declared: &DeclaredManifest, from: ManifestOrigin) -> Result<CommandResponse, Failure> {
         let DeclaredManifest { manifest, author, .. } = declared;
-        if self.handle.read(|state, _| state.level())? < Some(MANIFEST_PARTS_SINCE) {
-            return Ok(self.handle.propose(manifest.inline_offer(from)).await?);
-        }
         let mut submission = Submission::new(&self.handle, manifest);
         loop {
             let response = self.handle.propose(submission.offer(from.clone(), author)).await?;
@@ -308,8 +297,9 @@ fn is_auto_upgrading() -> bool {
 /// that a NixOS switch restarted the agent, and a start with the same manifest is a plain restart.
 fn read(file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Result<DeclaredManifest, OfferError> {
     let path = Amendments::of_host().declared(&file.path);
-    let json = input::read_file(&path, limits::MANIFEST_FILE)
-        .map_err(|source| OfferError::Read { path: path.clone(), source })?;
+    let json = input::read_text(&path, limits::MANIFEST_FILE)
+        .map_err(|source| OfferError::Read { path: path.clone(), source })?
+        .into_bytes();
     let author = AuthorNote::of_host().author(&json, (path == file.path).then_some(&path));
     let manifest = Manifest::parse(&json).map_err(|source| OfferError::Parse { path, source })?;
     let manifest = EncodedManifest::new(&manifest);

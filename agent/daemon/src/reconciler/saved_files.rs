@@ -6,13 +6,11 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_host::systemd::Units;
 use blixard_model::command::{Command, SavedFiles};
-use blixard_model::types::{InstanceId, Level};
+use blixard_model::types::InstanceId;
 use blixard_model::unit::{Observed, UnitPhase};
 
 /// Interval between checks for new saves.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The first feature level that supports saved files.
-const MIN_LEVEL: Level = Level(5);
 
 /// Stages exactly the cluster's saved files for the instances placed on this host.
 pub fn stage<U: Units>(handle: &Handle, units: &U) {
@@ -90,9 +88,6 @@ pub fn is_pending<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> bool
 }
 
 fn newer_save<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> Option<SavedFiles> {
-    let known = handle.read(|state, _| {
-        let number = state.saved_files().get(id).map_or(0, |saved| saved.number);
-        (state.level() >= Some(MIN_LEVEL)).then_some(number)
-    });
-    units.saved_files(id, known.ok()??)
+    let known = handle.read(|state, _| state.saved_files().get(id).map_or(0, |saved| saved.number));
+    units.saved_files(id, known.ok()?)
 }

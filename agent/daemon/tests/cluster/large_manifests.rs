@@ -7,7 +7,7 @@ use blixard_daemon::agent::Control;
 use blixard_model::command::{self, Command, Entry};
 use blixard_model::format;
 use blixard_model::manifest::Manifest;
-use blixard_model::types::{Hash, Level};
+use blixard_model::types::Hash;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 
@@ -124,15 +124,4 @@ async fn a_large_pending_manifest_survives_a_restart_and_is_compared_only_on_req
     let diff = &listed.held[0].diff;
     assert_eq!([&diff[0], &diff[100]], ["start filler0-0: new instance", "and 13 more"]);
     wait_for_change(&agent, client.accept_manifest(proto::AcceptManifestRequest::default()).await, "web").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_older_cluster_accepts_what_fits_in_one_entry_and_names_the_upgrade_for_more() {
-    let mut hosts = Host::uninitialised(["alpha"]);
-    hosts[0].traits.max_level = Level(6);
-    let [agent] = start(&hosts).await;
-    wait_for_change(&agent, apply(&agent, large(3, "web")).await, "web").await;
-    let refused = apply(&agent, large(5, "db")).await.unwrap_err();
-    assert!(refused.message().contains("requires feature level 7"), "{refused}");
-    assert_eq!(cluster(&wait_for_vm(&agent, "web").await).feature_level, 6);
 }

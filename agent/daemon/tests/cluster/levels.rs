@@ -14,10 +14,11 @@ use raft::eraftpb::{self, HardState};
 use super::{apply, cluster, start, wait_for_all_servers, wait_for_running};
 
 const NEWEST: Level = Level::NEWEST;
+const PREVIOUS: Level = Level::PREVIOUS_RELEASE;
 
-/// An agent that supports only feature level 0.
+/// An agent of the previous release.
 fn older() -> AgentOptions {
-    AgentOptions { max_level: Level(0), check_ticks: 1000, ..AgentOptions::default() }
+    AgentOptions { max_level: PREVIOUS, check_ticks: 1000, ..AgentOptions::default() }
 }
 
 fn newer() -> AgentOptions {
@@ -38,7 +39,7 @@ async fn wait_for_level(agent: &Agent, level: u64) {
 
 async fn assert_upgrade_required(host: &Host) {
     let refused = host.start().wait_for_exit().await.unwrap_err();
-    let why = format!("the cluster is at feature level {NEWEST}, but this agent supports at most level 0");
+    let why = format!("the cluster is at feature level {NEWEST}, but this agent supports at most level {PREVIOUS}");
     assert!(refused.contains(&why), "{refused}");
     assert!(refused.contains("upgrade this agent"), "{refused}");
 }
@@ -47,7 +48,7 @@ async fn assert_upgrade_required(host: &Host) {
 async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit() {
     let mut hosts = hosts_with_older_agents();
     let [alpha, beta, gamma] = start(&hosts).await;
-    wait_for_level(&alpha, 0).await;
+    wait_for_level(&alpha, PREVIOUS.0).await;
 
     beta.stop().await;
     hosts[1].traits = newer();
@@ -68,11 +69,12 @@ async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit()
             .await;
         assert_eq!(
             cluster(&wait_for_all_servers(agent, 3).await).feature_level,
-            0,
+            PREVIOUS.0,
             "alpha does not support the next level"
         );
     }
-    let request = ManifestRequest { json: manifest(&[("web", "")]), from: String::new(), ..<_>::default() };
+    let json = manifest(&[("web", r#", "guestModule": true"#)]);
+    let request = ManifestRequest { json, from: String::new(), ..<_>::default() };
     let plan = beta.client().await.plan(request).await.unwrap().into_inner();
     assert!(plan.settings.concat().contains("first upgrade Blixard on alpha"), "{plan:?}");
     alpha.stop().await;
@@ -112,7 +114,7 @@ async fn hosts_can_downgrade_until_the_level_rises_and_status_shows_the_deadline
             let is_reported =
                 |status: &StatusReply| cluster(status).upgrade.as_ref().map(in_an_hour) == rises.then_some(true);
             let status = agent.wait_for_status("the downgrade deadline", is_reported).await;
-            assert_eq!(cluster(&status).feature_level, 0);
+            assert_eq!(cluster(&status).feature_level, PREVIOUS.0);
         }
         for agent in agents {
             agent.stop().await;
@@ -173,29 +175,4 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     // With the unreadable entry replaced by an empty one, the next entry is applied.
     commit(&alpha, last, [Vec::new(), readable]);
     wait_for_running(&alpha.start(), 1).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart() {
-    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
-    for host in &mut hosts {
-        // Appended to the `[resources]` table.
-        host.traits = newer();
-        host.tables = "cpu_overcommit = 4\n".to_owned();
-    }
-    hosts[0].traits.max_level = Level(6);
-    hosts[2].role = "worker";
-    let all_offer = |vcpus: u64| {
-        move |status: &StatusReply| {
-            let workers = status.nodes.iter().filter_map(|node| node.worker.as_ref());
-            workers.map(|worker| (worker.cpus.map(|cpus| cpus.total), worker.max_vcpus)).eq([(Some(vcpus), 4); 3])
-        }
-    };
-    let [alpha, beta, _gamma] = hosts.each_ref().map(Host::start);
-    beta.wait_for_status("the capacity of level 6", all_offer(4)).await;
-    wait_for_level(&beta, 6).await;
-    alpha.stop().await;
-    hosts[0].traits = newer();
-    let _alpha = hosts[0].start();
-    beta.wait_for_status("the overcommit", all_offer(16)).await;
 }

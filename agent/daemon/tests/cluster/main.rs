@@ -18,6 +18,7 @@ mod manifests;
 mod metrics_port;
 mod newer_data;
 mod notifications;
+mod outdated_level;
 mod quorum;
 mod recovery;
 mod refusals;

@@ -108,19 +108,4 @@ impl NodeInfo {
     pub fn exceeded_cpus(&self, vcpus: u32) -> Option<u32> {
         self.max_vcpus.filter(|cpus| vcpus > *cpus)
     }
-
-    /// Returns the running fence's level if a cluster of this level can store it, and the default otherwise.
-    pub fn fence_at(cluster: Level, fence: Level) -> Level {
-        if cluster > Level::OLDEST { fence } else { Level::default() }
-    }
-
-    /// Returns the host's addresses if a cluster of this level can store them.
-    pub fn addresses_at(cluster: Level, addresses: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        if cluster >= Level(7) { addresses } else { BTreeSet::new() }
-    }
-
-    /// Returns the port errors if a cluster of this level can store them.
-    pub fn port_faults_at(cluster: Level, faults: Vec<String>) -> Vec<String> {
-        if cluster >= Level(6) { faults } else { Vec::new() }
-    }
 }

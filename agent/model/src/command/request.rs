@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format;
-use crate::types::{ClientId, InstanceId, Level, NodeName, VmName};
+use crate::types::{ClientId, InstanceId, NodeName, VmName};
 
 /// Identifies a client's request, so that the state can deduplicate retries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,11 +40,6 @@ pub struct AuditAction {
     pub instance: Option<InstanceId>,
     pub vm: Option<VmName>,
     pub node: Option<NodeName>,
-}
-
-impl AuditAction {
-    /// The feature level from which a request may have an audit action or a trace.
-    pub const SINCE: Level = Level(6);
 }
 
 /// A span, identified by its W3C Trace Context IDs.

@@ -5,13 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::format;
-use crate::types::{InstanceId, Level, StorePath};
-
-/// The feature level from which hosts register a [`RunnerInventory`].
-pub const INVENTORY_SINCE: Level = Level(8);
-
-/// The feature level from which an inventory has an [`ImageDigest`] for each runner of a disk image.
-pub const IMAGE_DIGESTS_SINCE: Level = Level(9);
+use crate::types::{InstanceId, StorePath};
 
 /// Identifies the two parts of the runner of a disk image.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

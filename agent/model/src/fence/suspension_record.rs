@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{BootTime, InstanceId, Level, NodeEpoch};
-
-/// The feature level from which fences suspend instances, and the cluster records suspensions and kills.
-pub const SUSPENSION_SINCE: Level = Level(8);
+use crate::types::{BootTime, InstanceId, NodeEpoch};
 
 /// What a host does with its automatic instances when its lease expires. Append new variants at the end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

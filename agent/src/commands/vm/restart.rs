@@ -58,9 +58,9 @@ async fn restart_named(mut client: Client, args: &RestartArgs, name: &String, al
     // Instances that are down go first.
     named.sort_by_key(|instance| instance.state() == Some(InstanceState::Running));
 
-    let mut is_paced = true;
     for (number, proto::Instance { name: instance, .. }) in (1..).zip(&named) {
-        if !is_paced {
+        // Without --force, the disruption budget delays the next restart.
+        if args.force && number > 1 {
             args.options
                 .output
                 .print_progress(&format!("restarting {instance} in {} s\n", RESTART_INTERVAL.as_secs()))?;
@@ -74,8 +74,6 @@ async fn restart_named(mut client: Client, args: &RestartArgs, name: &String, al
         }
 
         let _ = wait_for_restart(client.clone(), args, instance, begun.generation).await?;
-        // A cluster that checks the disruption budget delays the next restart itself, so no pause is needed here.
-        is_paced = begun.budgeted && !args.force;
     }
     Ok(ExitCode::SUCCESS)
 }

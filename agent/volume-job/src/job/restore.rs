@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::state::MOVE_TO_COPY_SINCE;
 use blixard_host::account::AccountIds;
 use blixard_host::backup::catalog::{Backup, Catalog};
 use blixard_host::backup::error::OperationError;
@@ -365,17 +364,19 @@ fn role_away_from_home(
     status: &proto::StatusReply,
 ) -> Result<Role, JobError> {
     let is_dead = status.nodes.iter().any(|host| host.name == node && host.lease() == Some(LeaseState::Dead));
+    if !is_dead {
+        return Err(JobError::Elsewhere { instance, node });
+    }
+    if spec.restart {
+        return Ok(Role::Moved);
+    }
+
     let shown = status.instances.iter().find(|shown| shown.name == instance.to_string());
     let copied_at = shown.and_then(|shown| Some(shown.standby.as_ref()?.complete_at)).filter(|at| *at > 0);
-    match status.cluster.as_ref().map_or(0, |cluster| cluster.feature_level) {
-        _ if !is_dead => Err(JobError::Elsewhere { instance, node }),
-        level if level < MOVE_TO_COPY_SINCE.0 => Err(JobError::LevelTooLow { node }),
-        _ if !spec.restart => Err(match copied_at {
-            Some(at) => JobError::LostWithCopy { instance, node, date: copy_date(at) },
-            None => JobError::Lost { instance, node },
-        }),
-        _ => Ok(Role::Moved),
-    }
+    Err(match copied_at {
+        Some(at) => JobError::LostWithCopy { instance, node, date: copy_date(at) },
+        None => JobError::Lost { instance, node },
+    })
 }
 
 #[cfg(test)]
@@ -383,14 +384,13 @@ mod tests {
     use super::*;
 
     /// Returns a cluster in which beta has the volumes of `db-0`, and another host is dead.
-    fn cluster(beta: LeaseState, feature_level: u64) -> proto::StatusReply {
+    fn cluster(beta: LeaseState) -> proto::StatusReply {
         let host = |name: &str, lease: LeaseState| proto::Node {
             name: name.to_owned(),
             lease: lease.to_string(),
             ..<_>::default()
         };
         proto::StatusReply {
-            cluster: Some(proto::Cluster { feature_level, ..<_>::default() }),
             nodes: vec![host("beta", beta), host("gamma", LeaseState::Dead)],
             instances: vec![proto::Instance { name: "db-0".to_owned(), ..<_>::default() }],
             ..<_>::default()
@@ -409,20 +409,15 @@ mod tests {
     #[test]
     fn a_restore_moves_an_instance_only_from_a_dead_host() {
         for lease in [LeaseState::NoFence, LeaseState::Unarmed, LeaseState::Armed, LeaseState::Fenced] {
-            let role = restore_and_restart(&cluster(lease, 7));
+            let role = restore_and_restart(&cluster(lease));
             assert!(matches!(role, Err(JobError::Elsewhere { .. })), "{lease}: {role:?}");
         }
-        assert_eq!(restore_and_restart(&cluster(LeaseState::Dead, 7)).unwrap(), Role::Moved);
-    }
-
-    #[test]
-    fn a_restore_moves_no_instance_below_level_7() {
-        assert!(matches!(restore_and_restart(&cluster(LeaseState::Dead, 6)), Err(JobError::LevelTooLow { .. })));
+        assert_eq!(restore_and_restart(&cluster(LeaseState::Dead)).unwrap(), Role::Moved);
     }
 
     #[test]
     fn without_a_restart_a_restore_is_refused_and_offers_a_copy_that_was_complete() {
-        let mut status = cluster(LeaseState::Dead, 7);
+        let mut status = cluster(LeaseState::Dead);
         assert!(matches!(restore(&status), Err(JobError::Lost { .. })));
 
         status.instances[0].standby = Some(proto::Standby::default());

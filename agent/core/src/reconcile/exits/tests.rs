@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use blixard_model::command::{Command, NewNode};
 use blixard_model::manifest::VmSpec;
-use blixard_model::types::{ClusterId, ExitCause, NodeId, RestartPolicy};
+use blixard_model::types::{ClusterId, ExitCause, Level, NodeId, RestartPolicy};
 use blixard_model::unit::{ExitRecord, ObservedVm, UnitPhase, Unready};
 
 use super::super::{KnownAttempts, UnitChange, readiness_checks, reconcile, report, starting};
@@ -14,10 +14,14 @@ const HERE: NodeId = NodeId(1);
 const PANIC: Exit = Exit::Cause(ExitCause::KernelPanic);
 const STOP_TIMEOUT: Exit = Exit::Cause(ExitCause::StopTimeout);
 
-/// A cluster of one node at `level`, with `web-0` placed.
-pub fn cluster(level: u64, spec: VmSpec) -> Fixture {
+/// A cluster of one node at the previous release's level, with `web-0` placed.
+pub fn cluster(spec: VmSpec) -> Fixture {
+    cluster_at(Level::PREVIOUS_RELEASE, spec)
+}
+
+pub fn cluster_at(level: Level, spec: VmSpec) -> Fixture {
     let mut fixture = Fixture::default();
-    let first = NewNode { understands: Level(level), ..new_node(1) };
+    let first = NewNode { understands: level, ..new_node(1) };
     let cluster = ClusterId::from_bytes([7; 16]);
     let role = first.role;
     fixture.decide(Command::Bootstrap {
@@ -28,7 +32,6 @@ pub fn cluster(level: u64, spec: VmSpec) -> Fixture {
         listed_servers: 1,
     });
     fixture.register(1, role);
-    assert_eq!(fixture.state.level(), Some(Level(level)));
     fixture.declare(&[("web", spec)]);
     fixture.settle();
     fixture
@@ -65,37 +68,26 @@ fn on_failure_restarts_after_every_cause_but_a_shutdown_and_a_reboot() {
 
 #[test]
 fn a_restart_names_its_cause() {
-    let mut fixture = cluster(7, vm("web", 1));
+    let mut fixture = cluster(vm("web", 1));
     let units = observed(&fixture, UnitPhase::Starting, 1, Some(PANIC));
     assert_eq!(events(&mut fixture, &units), ["restarted: kernel panic (restart 1)"]);
     assert_eq!(last_exit(&fixture), Some(PANIC));
 }
 
 #[test]
-fn below_level_7_the_cause_is_a_message_that_survives_a_reboot_of_the_host() {
-    let mut fixture = cluster(6, VmSpec { restart: RestartPolicy::Never, ..vm("web", 1) });
-    let units = observed(&fixture, UnitPhase::Inactive, 0, Some(Exit::Cause(ExitCause::OutOfMemory)));
-    assert_eq!(events(&mut fixture, &units), ["ended: killed by signal 9"]);
-    assert_eq!(events(&mut fixture, &Observed::default()), [""; 0]);
-    assert_eq!((&*fixture.placement("web-0").unwrap().message, last_exit(&fixture)), ("out of memory", None));
-}
-
-#[test]
-fn a_forced_stop_is_one_event_at_level_7() {
-    for (level, expected) in [(6, "stopped: "), (7, "stopped: killed after the stop timeout")] {
-        let mut fixture = cluster(level, vm("web", 1));
-        let last = ExitRecord { generation: fixture.placement("web-0").unwrap().unit.generation, exit: STOP_TIMEOUT };
-        let gone = Observed { stopped: [(id("web-0"), last)].into(), ..Observed::default() };
-        fixture.decide(Command::Unplace { instance: id("web-0"), generation: last.generation, to: None });
-        assert_eq!(events(&mut fixture, &gone), [expected]);
-        fixture.settle();
-        assert_eq!(events(&mut fixture, &gone), [""; 0], "the next placement does not report it again");
-    }
+fn a_forced_stop_is_one_event() {
+    let mut fixture = cluster(vm("web", 1));
+    let last = ExitRecord { generation: fixture.placement("web-0").unwrap().unit.generation, exit: STOP_TIMEOUT };
+    let gone = Observed { stopped: [(id("web-0"), last)].into(), ..Observed::default() };
+    fixture.decide(Command::Unplace { instance: id("web-0"), generation: last.generation, to: None });
+    assert_eq!(events(&mut fixture, &gone), ["stopped: killed after the stop timeout"]);
+    fixture.settle();
+    assert_eq!(events(&mut fixture, &gone), [""; 0], "the next placement does not report it again");
 }
 
 #[test]
 fn a_forced_stop_for_an_update_is_an_event() {
-    let mut fixture = cluster(7, vm("web", 1));
+    let mut fixture = cluster(vm("web", 1));
     let last = ExitRecord { generation: fixture.placement("web-0").unwrap().unit.generation, exit: STOP_TIMEOUT };
     fixture.run();
     fixture.declare(&[("web", vm("newer", 1))]);
@@ -106,7 +98,7 @@ fn a_forced_stop_for_an_update_is_an_event() {
 
 #[test]
 fn changing_a_timeout_does_not_restart_the_vm() {
-    let mut fixture = cluster(7, vm("web", 1));
+    let mut fixture = cluster(vm("web", 1));
     fixture.run();
     let units = observed(&fixture, UnitPhase::Running, 0, None);
     fixture.declare(&[("web", VmSpec { stop_timeout_seconds: NonZeroU16::new(600), ..vm("web", 1) })]);
@@ -128,7 +120,7 @@ fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
     let timeout = |spec: VmSpec, fails: bool, paused: bool| {
         let booting = spec.notifies;
         let is_checked = spec.ready.is_some() || spec.live.is_some();
-        let fixture = cluster(7, spec);
+        let fixture = cluster(spec);
         let mut units = observed(&fixture, if booting { UnitPhase::Starting } else { UnitPhase::Running }, 0, None);
         units.booting.extend(booting.then(|| id("web-0")));
         units.paused.extend(paused.then(|| id("web-0")));
@@ -153,7 +145,7 @@ fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
 
 #[test]
 fn the_default_start_timeout_ends_with_the_boot_notification() {
-    let fixture = cluster(7, VmSpec { notifies: true, ready: "tcp://10.0.0.9:22".parse().ok(), ..vm("web", 1) });
+    let fixture = cluster(VmSpec { notifies: true, ready: "tcp://10.0.0.9:22".parse().ok(), ..vm("web", 1) });
     let mut units = observed(&fixture, UnitPhase::Running, 0, None);
     units
         .unready
@@ -164,8 +156,8 @@ fn the_default_start_timeout_ends_with_the_boot_notification() {
 }
 
 #[test]
-fn a_slow_start_is_reported_at_any_level() {
-    let mut fixture = cluster(6, VmSpec { notifies: true, ..vm("web", 1) });
+fn a_slow_start_is_reported() {
+    let mut fixture = cluster(VmSpec { notifies: true, ..vm("web", 1) });
     let web = || [id("web-0")].into();
     let units = Observed { slow: web(), booting: web(), ..observed(&fixture, UnitPhase::Starting, 0, None) };
     events(&mut fixture, &units);

@@ -4,7 +4,7 @@ use blixard_model::command::{Command, InstancePhase};
 use blixard_model::manifest::{VmDifference, VmSpec};
 use blixard_model::types::{CheckTiming, CheckTimings, Level};
 
-use super::super::exits::tests::{cluster, events, observed};
+use super::super::exits::tests::{cluster, cluster_at, events, observed};
 use super::super::{KnownAttempts, UnitChange, reconcile};
 use super::*;
 use crate::state::tests::{Fixture, id, vm};
@@ -41,7 +41,7 @@ fn changed_check_options_reach_the_checks_without_a_restart() {
     let patient = VmSpec { checks: CheckTimings { live, ..CheckTimings::default() }, ..spec.clone() };
     assert_eq!(spec.differences(&patient, None), [VmDifference::Supervision]);
     assert!(blixard_model::format::level_of(&spec) < Level(7) && blixard_model::format::level_of(&patient) == Level(7));
-    let mut fixture = cluster(7, spec);
+    let mut fixture = cluster(spec);
     let units = observed(&fixture, UnitPhase::Running, 0, None);
     events(&mut fixture, &units);
     redeclare(&mut fixture, patient);
@@ -61,7 +61,7 @@ fn invalid_check_options_are_refused_with_their_path() {
 
 #[test]
 fn a_new_agent_trusts_the_known_readiness_only_for_the_same_run() {
-    let mut fixture = cluster(7, VmSpec { ready: "tcp://10.0.0.9:22".parse().ok(), ..vm("web", 1) });
+    let mut fixture = cluster(VmSpec { ready: "tcp://10.0.0.9:22".parse().ok(), ..vm("web", 1) });
     fixture.run();
     let known = |restarts| {
         let units = observed(&fixture, UnitPhase::Running, restarts, None);
@@ -73,7 +73,7 @@ fn a_new_agent_trusts_the_known_readiness_only_for_the_same_run() {
 #[test]
 fn the_backoff_delays_only_the_release_that_crashed() {
     for fixed in [vm("fixed", 1), VmSpec { memory_mib: 2000, ..vm("web", 1) }] {
-        let mut fixture = cluster(7, vm("web", 1));
+        let mut fixture = cluster(vm("web", 1));
         let crash_loops = [(id("web-0"), CrashLoop { exits: 9, backoff_seconds: 160 })].into();
         let units = Observed { crash_loops, ..observed(&fixture, UnitPhase::Inactive, 8, None) };
         events(&mut fixture, &units);
@@ -87,19 +87,17 @@ fn the_backoff_delays_only_the_release_that_crashed() {
 
 #[test]
 fn a_reboot_of_the_host_does_not_lower_the_restart_count() {
-    for level in [6, 7] {
-        let mut fixture = cluster(level, vm("web", 1));
-        let units = observed(&fixture, UnitPhase::Running, 3, None);
-        events(&mut fixture, &units);
-        events(&mut fixture, &Observed::default());
-        assert_eq!(counts(&fixture), (3, 3));
-    }
+    let mut fixture = cluster(vm("web", 1));
+    let units = observed(&fixture, UnitPhase::Running, 3, None);
+    events(&mut fixture, &units);
+    events(&mut fixture, &Observed::default());
+    assert_eq!(counts(&fixture), (3, 3));
 }
 
 #[test]
 fn from_level_7_the_restart_count_continues_in_the_next_placement_on_the_host() {
     for (level, expected) in [(6, [(0, 0), (0, 0), (0, 0), (0, 0)]), (7, [(3, 3), (0, 3), (0, 5), (0, 5)])] {
-        let mut fixture = cluster(level, vm("web", 1));
+        let mut fixture = cluster_at(Level(level), vm("web", 1));
         fixture.report_restarts("web-0", 3);
         redeclare(&mut fixture, VmSpec { vcpus: 2, ..vm("web", 1) });
         let changed = counts(&fixture);
@@ -115,7 +113,7 @@ fn from_level_7_the_restart_count_continues_in_the_next_placement_on_the_host() 
 
 #[test]
 fn an_exited_unit_of_an_earlier_placement_is_not_counted_twice() {
-    let mut fixture = cluster(7, vm("web", 1));
+    let mut fixture = cluster(vm("web", 1));
     let units = observed(&fixture, UnitPhase::Inactive, 3, None);
     events(&mut fixture, &units);
     stop(&mut fixture);
@@ -126,7 +124,7 @@ fn an_exited_unit_of_an_earlier_placement_is_not_counted_twice() {
 
 #[test]
 fn the_restart_count_starts_at_zero_on_another_host() {
-    let mut fixture = cluster(7, vm("web", 1));
+    let mut fixture = cluster(vm("web", 1));
     fixture.join(2, fixture.state.nodes()[&HERE].role);
     fixture.report_restarts("web-0", 3);
     stop(&mut fixture);

@@ -8,16 +8,13 @@ use std::collections::BTreeMap;
 
 use blixard_model::command::Command;
 use blixard_model::refusal::Refusal;
-use blixard_model::types::{InstanceId, Level, VmName};
+use blixard_model::types::{InstanceId, VmName};
 
 use super::budget::{Budget, Shortfall};
 use crate::schedule::placement::neighbours::{Neighbours, Role, Tentative};
 use crate::schedule::placement::unfit::check_constraints;
 use crate::schedule::{Capacity, Clock, PlacementChange};
 use crate::state::State;
-
-/// The feature level from which moves and restarts respect the budget. Earlier levels cannot express `force`.
-pub const BUDGETED_REQUESTS_SINCE: Level = Level(7);
 
 /// The log indexes of the leader's unapplied entries that change what may be stopped.
 #[derive(Clone, Debug, Default)]
@@ -96,9 +93,6 @@ pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(
     let (Command::Move { instance, force: false, .. } | Command::Restart { instance, force: false }) = command else {
         return Ok(());
     };
-    if state.level() < Some(BUDGETED_REQUESTS_SINCE) {
-        return Ok(());
-    }
     let instance = instance.clone();
     let is_restart = matches!(command, Command::Restart { .. });
     if would_stay_down(state, &instance, is_restart) {

@@ -7,7 +7,7 @@ use blixard_model::types::{Exit, InstanceId};
 use super::host_selection::Search;
 use super::unfit::check_constraints;
 use crate::schedule::{Clock, stop_for};
-use crate::state::{Instance, Placement, State, TRANSIT_SINCE};
+use crate::state::{Instance, Placement, State};
 
 /// How long a host retries a start that fails for an unknown cause, before the instance tries one other host.
 const RETRY_MS: u64 = 30 * 1000;
@@ -32,7 +32,7 @@ pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
     let is_host_unfit = lacks_runner
         || check_constraints(member, &placement.constraints, &mut Err).is_err()
         || (state.has_firewall(&id.vm) && state.cannot_filter(placement.node));
-    if !is_host_unfit && !should_try_another_host(state, instance, placement, clock) {
+    if !is_host_unfit && !should_try_another_host(instance, placement, clock) {
         return None;
     }
 
@@ -53,10 +53,8 @@ pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
 }
 
 /// Returns whether a start that fails for an unknown cause has been retried for long enough, on its first host.
-fn should_try_another_host(state: &State, instance: &Instance, placement: &Placement, clock: Clock) -> bool {
-    // Below this level, the cluster does not record that the instance has tried another host already.
-    state.level() >= Some(TRANSIT_SINCE)
-        && placement.phase == InstancePhase::Ended(Exit::NotStarted)
+fn should_try_another_host(instance: &Instance, placement: &Placement, clock: Clock) -> bool {
+    placement.phase == InstancePhase::Ended(Exit::NotStarted)
         && !instance.transit().follows_failed_start
         && clock.least_elapsed_ms(placement.phase_since) >= RETRY_MS
 }

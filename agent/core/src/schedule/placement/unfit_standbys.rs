@@ -12,7 +12,7 @@ use blixard_model::types::{Availability, InstanceId, NodeId, Timestamp};
 use super::host_selection::Search;
 use super::unfit::{Request, UnfitReason};
 use crate::schedule::Clock;
-use crate::state::{GUARDED_REMOVAL_SINCE, State};
+use crate::state::State;
 
 /// How long a host that has booted may lack its networks, mounts and runners.
 const BOOT_MS: u64 = 60 * 1000;
@@ -70,10 +70,9 @@ pub(crate) fn replacement(search: &mut Search<'_>, id: &InstanceId) -> Option<No
 
 /// Returns the instances whose copies must leave `node` before it is removed. Without a spare host, there are none.
 pub fn awaited_copies(state: &State, node: NodeId) -> impl Iterator<Item = &InstanceId> {
-    let is_guarded = state.level() >= Some(GUARDED_REMOVAL_SINCE) && state.is_alive(node);
     let mut search = None;
     state.copies_on(node).filter(move |id| {
-        if !is_guarded || state.standby_on(id, node).is_none() {
+        if !state.is_alive(node) || state.standby_on(id, node).is_none() {
             return false;
         }
 

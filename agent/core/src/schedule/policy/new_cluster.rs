@@ -5,7 +5,7 @@
 
 use std::cell::LazyCell;
 
-use blixard_model::command::{RULES_SINCE, RelocationReason};
+use blixard_model::command::RelocationReason;
 use blixard_model::types::{Failover, InstanceId, NodeId};
 
 use super::relocation::{self, Goal, Relocation};
@@ -46,7 +46,7 @@ pub(crate) struct LateHosts {
 
 impl LateHosts {
     pub fn update(&mut self, state: &State, clock: Clock) {
-        let may_move = is_new(state, clock) && state.level() >= Some(RULES_SINCE) && !state.instances().is_empty();
+        let may_move = is_new(state, clock) && !state.instances().is_empty();
         if self.after.is_none() || !may_move {
             self.after = state.nodes().keys().next_back().copied();
         }

@@ -4,12 +4,10 @@
 //! change after the plan was shown, so the scheduler leaves only those VMs down; see `schedule::maintenance::drains`.
 
 use blixard_model::command::{Downtime, Reply};
-use blixard_model::types::{Level, NodeId, VmName};
+use blixard_model::types::{NodeId, VmName};
 
 use crate::state::State;
-
-/// The feature level from which accepted downtime is recorded. At earlier levels, a drain stops every instance.
-pub const ACCEPTED_DOWNTIME_SINCE: Level = Level(7);
+use crate::state::replay::levels::ACCEPTED_DOWNTIME_SINCE;
 
 impl State {
     /// Returns whether the drain of `node` may stop instances of `vm` that no other node can run.

@@ -3,13 +3,11 @@
 use blixard_model::command::{Downtime, Reply};
 use blixard_model::manifest::LiveMode;
 use blixard_model::refusal::Refusal;
-use blixard_model::types::{Availability, Failover, Hash, InstanceId, Level, NodeId, Timestamp};
+use blixard_model::types::{Availability, Failover, Hash, InstanceId, NodeId, Timestamp};
 
+use crate::state::replay::levels::BOOT_TIME_SINCE;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EpochPhase, NodeEvent, State, StopReason};
-
-/// The feature level from which the time of a reboot is recorded.
-const BOOT_TIME_SINCE: Level = Level(7);
 
 impl State {
     /// Returns whether the instances on `node` must move elsewhere.

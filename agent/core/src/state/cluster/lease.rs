@@ -30,6 +30,7 @@ use blixard_model::refusal::Refusal;
 use blixard_model::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::state::replay::levels::TRANSIT_SINCE;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{
     AbortReason, Admission, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State,
@@ -312,7 +313,7 @@ impl State {
         self.forget_migrations(id);
 
         let is_recorded = self.tracks_volumes() && self.is_desired(id);
-        let is_in_transit = is_recorded && self.level() >= Some(crate::state::TRANSIT_SINCE);
+        let is_in_transit = is_recorded && self.level() >= Some(TRANSIT_SINCE);
         let earlier_restarts = self.instances.get(id).and_then(|instance| self.restarts_after_release(instance));
 
         let instance = self.instances.get_mut(id).expect("a placed instance exists");

@@ -15,14 +15,12 @@ use blixard_model::command::{Downtime, Reply};
 use blixard_model::format;
 use blixard_model::manifest::LiveMode;
 use blixard_model::refusal::Refusal;
-use blixard_model::types::{Availability, Level, NodeId, Timestamp};
+use blixard_model::types::{Availability, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
+use crate::state::replay::levels::RESUME_SINCE;
 use crate::state::storage::volumes::LocalVolumes;
-
-/// The feature level from which a halt withdraws the request to reboot, and resuming renews it.
-const RESUME_SINCE: Level = Level(7);
 
 /// Maximum length of the reason for a halt.
 const MAX_REASON_CHARS: usize = 500;

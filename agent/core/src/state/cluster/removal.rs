@@ -10,15 +10,11 @@ use std::collections::BTreeSet;
 
 use blixard_model::command::{Downtime, Reply};
 use blixard_model::refusal::{CopyRefusal, InstanceList, Refusal};
-use blixard_model::types::{Exit, InstanceId, Level, NodeId, Timestamp};
+use blixard_model::types::{Exit, InstanceId, NodeId, Timestamp};
 
+use crate::state::replay::levels::{GUARDED_REMOVAL_SINCE, UNDECLARED_VOLUMES_SINCE};
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{AbortReason, Instance, InstanceEvent, LostReason, NodeEvent, State};
-
-/// The feature level from which a removal also counts volumes that are no longer declared and not yet retained.
-const UNDECLARED_VOLUMES_SINCE: Level = Level(7);
-/// The feature level from which a removal waits for standbys to be replaced, and is cancelled if one is needed meanwhile.
-pub const GUARDED_REMOVAL_SINCE: Level = Level(9);
 
 impl State {
     /// Returns whether `node` is a former member.

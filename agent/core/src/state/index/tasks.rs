@@ -6,7 +6,8 @@ use std::ops::Bound;
 use blixard_model::types::{TaskId, TaskName, Timestamp};
 
 use super::{SortedIndex, set};
-use crate::state::workload::tasks::{SINCE, is_in_future};
+use crate::state::replay::levels::TASK_OPTIONS_SINCE;
+use crate::state::workload::tasks::is_in_future;
 use crate::state::{State, Task};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -106,7 +107,7 @@ impl State {
     /// Returns the finished tasks whose retention period has expired.
     pub fn prunable_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
         let keep = u64::from(self.settings().keep_tasks_seconds.0) * 1000;
-        let from = if self.level() >= Some(SINCE) { now.0.checked_sub(keep) } else { None };
+        let from = if self.level() >= Some(TASK_OPTIONS_SINCE) { now.0.checked_sub(keep) } else { None };
         from.into_iter().flat_map(|from| self.index.task_queues.finished.until(Timestamp(from)))
     }
 

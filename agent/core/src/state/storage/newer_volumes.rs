@@ -6,44 +6,32 @@
 
 use std::collections::BTreeMap;
 
-use blixard_model::command::{Command, VolumeDirectory};
+use blixard_model::command::VolumeDirectory;
 use blixard_model::replication::Fate;
-use blixard_model::types::{Generation, InstanceId, Level, NodeId, Timestamp};
+use blixard_model::types::{Generation, InstanceId, NodeId, Timestamp};
 use blixard_model::unit::Volumes;
 
+use crate::state::replay::levels::NEWER_VOLUMES_SINCE;
 use crate::state::{Absence, CopyEvent, State, StopReason, VolumeLocation};
-
-/// The feature level from which `apply` switches an instance to its newest volumes.
-const SINCE: Level = Level(8);
 
 impl State {
     /// Returns the instances for which a host that has rejoined has newer volumes than the recorded ones.
-    pub fn newer_volumes(&self) -> BTreeMap<InstanceId, VolumeLocation> {
+    fn newer_volumes(&self) -> BTreeMap<InstanceId, VolumeLocation> {
         if self.absent().is_empty() {
             return BTreeMap::new();
         }
         self.newest_of(self.directories().filter(|(node, _)| self.absent().get(node) != Some(&Absence::Away)))
     }
 
-    /// Returns the feature level without which `command` would let an instance start with outdated volumes, or strand it.
-    pub fn level_for(&self, command: &Command) -> Level {
-        let is_needed = match command {
-            Command::ReturnNode { .. } => !self.newer_volumes().is_empty(),
-            Command::ConfirmDead { node, .. } => self.is_absent_primary(*node),
-            _ => false,
-        };
-        if is_needed { SINCE } else { Level::OLDEST }
-    }
-
     /// Returns whether `node` may be confirmed dead although it has not rejoined. Its removal would drop the standbys from
     /// which its instances can continue.
     pub(in crate::state) fn may_confirm_absent_as_dead(&self, node: NodeId) -> bool {
-        self.level() >= Some(SINCE) && self.is_absent_primary(node)
+        self.level() >= Some(NEWER_VOLUMES_SINCE) && self.is_absent_primary(node)
     }
 
     /// Returns whether `node` may rejoin although the cluster no longer waits for it.
     pub(in crate::state) fn may_rejoin_after_death(&self, node: NodeId) -> bool {
-        self.level() >= Some(SINCE) && self.is_confirmed_dead(node) && self.nodes[&node].raft.is_none()
+        self.level() >= Some(NEWER_VOLUMES_SINCE) && self.is_confirmed_dead(node) && self.nodes[&node].raft.is_none()
     }
 
     fn is_absent_primary(&self, node: NodeId) -> bool {
@@ -67,7 +55,7 @@ impl State {
     }
 
     pub(in crate::state) fn adopt_newer_volumes(&mut self, at: Timestamp) {
-        if self.level() >= Some(SINCE) {
+        if self.level() >= Some(NEWER_VOLUMES_SINCE) {
             for (id, location) in self.newer_volumes() {
                 self.adopt_volumes(&id, location, at);
             }
@@ -119,7 +107,7 @@ impl State {
             }
             None => self.set_retained_volumes(id, location),
         }
-        if previous.is_some() && self.level() >= Some(SINCE) {
+        if previous.is_some() && self.level() >= Some(NEWER_VOLUMES_SINCE) {
             self.record_copy_event(id, location.node, CopyEvent::NewerVolumes);
         }
     }

@@ -3,12 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use blixard_model::types::{Hash, InstanceId, Level, Need, NodeId};
+use blixard_model::types::{Hash, InstanceId, Need, NodeId};
 
 use crate::state::State;
-
-/// The feature level from which hosts register the identities of their mounts.
-pub const STORAGE_IDS_SINCE: Level = Level(8);
 
 impl State {
     /// Returns the identity of the storage that VMs have used at each mount point.

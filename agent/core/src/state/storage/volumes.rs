@@ -21,17 +21,12 @@ use blixard_model::command::{Reply, VolumeDirectory};
 use blixard_model::manifest::VmSpec;
 use blixard_model::refusal::Refusal;
 use blixard_model::replication::Fate;
-use blixard_model::types::{Generation, InstanceId, Level, NodeId};
+use blixard_model::types::{Generation, InstanceId, NodeId};
 use blixard_model::unit::Volumes;
 use serde::{Deserialize, Serialize};
 
+use crate::state::replay::levels::{MOVE_TO_COPY_SINCE, VOLUMES_SINCE};
 use crate::state::{Placement, State};
-
-/// The feature level from which volumes are tracked.
-pub const SINCE: Level = Level(2);
-
-/// The feature level from which an unplaced instance can move to a copy of its volumes.
-pub const MOVE_TO_COPY_SINCE: Level = Level(7);
 
 /// Maximum number of volume directories that a node may report.
 pub const MAX_DIRECTORIES: usize = 20_000;
@@ -58,8 +53,8 @@ impl LocalVolumes {
 
 impl State {
     /// Returns whether the feature level supports volume tracking.
-    pub fn tracks_volumes(&self) -> bool {
-        self.level() >= Some(SINCE)
+    pub(in crate::state) fn tracks_volumes(&self) -> bool {
+        self.level() >= Some(VOLUMES_SINCE)
     }
 
     /// Returns the node that holds this instance's volumes, if it has any yet.

@@ -109,7 +109,7 @@ impl Fixture {
 
     /// Registers a node that has failed to fetch these runners, and has all others.
     pub fn lack_runners(&mut self, node: u64, runners: &[StorePath]) {
-        let examined = self.state.runners_digest().expect("the level has inventories");
+        let examined = self.state.runners_digest();
         let inventory = RunnerInventory { examined, unavailable: runners.iter().cloned().collect(), ..<_>::default() };
         let known = self.state.nodes()[&NodeId(node)].info.clone().expect("the node is registered");
         self.propose(register(node, NodeInfo { runners: Some(Box::new(inventory)), ..known }));

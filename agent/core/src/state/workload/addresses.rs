@@ -5,10 +5,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use blixard_model::manifest::{Networks, VmSpec};
 use blixard_model::refusal::Refusal;
-use blixard_model::types::{AddressRange, Failover, Generation, InstanceId, Level, NodeId};
+use blixard_model::types::{AddressRange, Failover, Generation, InstanceId, NodeId};
 use blixard_model::unit::{UnitAddresses, VmUnit};
 use serde::{Deserialize, Serialize};
 
+use crate::state::replay::levels::RESERVED_ADDRESSES_SINCE;
 use crate::state::{Instance, State};
 
 /// The addresses of an instance in a network: at most one for IPv4 and one for IPv6.
@@ -58,8 +59,8 @@ impl State {
     }
 
     /// Returns whether new placements skip reserved addresses. Earlier levels assign them, and replay must do the same.
-    pub fn skips_reserved_addresses(&self) -> bool {
-        self.level() >= Some(Level(7))
+    fn skips_reserved_addresses(&self) -> bool {
+        self.level() >= Some(RESERVED_ADDRESSES_SINCE)
     }
 
     /// Returns the LANs in which the cluster assigns addresses.
@@ -204,7 +205,7 @@ impl Instance {
 mod tests {
     use blixard_model::command::{Command, InstancePhase, ManifestOrigin, NewNode, NodeInfo};
     use blixard_model::manifest::Manifest;
-    use blixard_model::types::{Availability, ClusterId, NodeRole};
+    use blixard_model::types::{Availability, ClusterId, Level, NodeRole};
 
     use super::*;
     use crate::state::tests::{Fixture, new_node, node_info, register, vm};

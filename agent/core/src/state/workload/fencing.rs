@@ -4,11 +4,12 @@
 //! The cluster cannot tell them from a failure of the host, which therefore counts too.
 
 use blixard_model::command::{InstancePhase, Reply};
-use blixard_model::fence::{SUSPENSION_SINCE, Suspension, SuspensionOutcome};
+use blixard_model::fence::{Suspension, SuspensionOutcome};
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{Failover, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::state::replay::levels::SUSPENSION_SINCE;
 use crate::state::{Instance, InstanceEvent, State};
 
 /// Interruptions count as consecutive if less than this time lies between them.

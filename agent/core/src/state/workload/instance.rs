@@ -8,7 +8,7 @@ use blixard_model::format;
 use blixard_model::manifest::VmSpec;
 use blixard_model::migration::Migrations;
 use blixard_model::replication::Standby;
-use blixard_model::types::{Attempt, Exit, Generation, InstanceId, Level, NodeId, StorePath, Timestamp};
+use blixard_model::types::{Attempt, Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
 use blixard_model::unit::Volumes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -69,9 +69,6 @@ pub(in crate::state) struct InstanceExtras {
     #[serde(with = "format::since_12")]
     pub choices: RunnerChoices,
 }
-
-/// The feature level from which an instance's [`Transit`] is recorded.
-pub const TRANSIT_SINCE: Level = Level(8);
 
 /// The nodes of an instance that is between two placements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -1,14 +1,14 @@
 //! Which hosts have which runners, according to the inventories that they register.
 
-use blixard_model::command::{INVENTORY_SINCE, RunnerInventory, RunnerPresence, RunnersDigest};
+use blixard_model::command::{RunnerInventory, RunnerPresence, RunnersDigest};
 use blixard_model::types::{NodeId, StorePath};
 
 use crate::state::State;
 
 impl State {
-    /// Returns the digest of the declared runners, or `None` at a feature level without inventories.
-    pub fn runners_digest(&self) -> Option<RunnersDigest> {
-        (self.level() >= Some(INVENTORY_SINCE)).then_some(self.runners_digest)
+    /// Returns the digest of the declared runners.
+    pub fn runners_digest(&self) -> RunnersDigest {
+        self.runners_digest
     }
 
     pub fn runner_inventory(&self, node: NodeId) -> Option<&RunnerInventory> {

@@ -10,17 +10,17 @@ use blixard_model::manifest::{
 };
 use blixard_model::refusal::Refusal;
 use blixard_model::runner_history::ChoiceNumber;
-use blixard_model::types::{Hash, Level, NodeId, Timestamp, VmName};
+use blixard_model::types::{Hash, NodeId, Timestamp, VmName};
 use serde::{Deserialize, Serialize};
 
+use crate::state::replay::LegacyText as _;
+use crate::state::replay::levels::LONG_HISTORY_SINCE;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
 
 /// The number of recent manifests whose records are listed with their changes.
 pub const MAX_LISTED_MANIFESTS: usize = 256;
 /// Maximum number of history records, which are used to recognise a manifest that a host offers again.
 const MAX_HISTORY: usize = 10_000;
-/// The level from which the history keeps a manifest that a host has declared after it is no longer listed.
-const LONG_HISTORY_SINCE: Level = Level(11);
 /// The number of recent manifests stored in full, for rollback.
 const MAX_FULL_MANIFESTS: usize = 8;
 /// Maximum number of diff lines stored per record.

@@ -6,13 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::manifest::VmSpec;
-use blixard_model::types::{Level, Need, VmName};
+use blixard_model::types::{Need, VmName};
 
 use crate::state::packed::Packed;
+use crate::state::replay::levels::NEEDS_SINCE;
 use crate::state::{State, Vm};
-
-/// The feature level that introduced needs.
-const SINCE: Level = Level(5);
 
 /// The needs of each VM that has any, from its current spec and the specs that it may roll back to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,9 +29,9 @@ impl State {
     pub(in crate::state) fn index_needs<'a>(&mut self, vms: impl IntoIterator<Item = &'a VmName>) {
         let mut is_changed = false;
         for name in vms {
-            let vm = self.vms.get(name).filter(|vm| vm.level() >= SINCE).map(Packed::<Vm>::value);
+            let vm = self.vms.get(name).filter(|vm| vm.level() >= NEEDS_SINCE).map(Packed::<Vm>::value);
             let previous =
-                self.previous_specs.get(name).filter(|spec| spec.level() >= SINCE).map(Packed::<VmSpec>::value);
+                self.previous_specs.get(name).filter(|spec| spec.level() >= NEEDS_SINCE).map(Packed::<VmSpec>::value);
             let good = self.rollouts.get(name).map(|rollout| &rollout.last_good);
             let specs = vm.as_ref().map(|vm| &vm.spec).into_iter().chain(&previous).chain(good);
             let needs: BTreeSet<Need> = specs.flat_map(|spec| &spec.needs).cloned().collect();

@@ -11,10 +11,10 @@ use blixard_model::replication::Handover;
 use blixard_model::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 use blixard_model::unit::CrashLoop;
 
+use crate::state::replay::levels::{REPLACED_RUNNERS_SINCE, ROLLOUTS_SINCE};
 use crate::state::storage::volumes::VolumeLocation;
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::instance::InstanceExtras;
-use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
 use crate::state::{
     Admission, CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason, Transit,
@@ -324,7 +324,7 @@ impl State {
     /// is ignored.
     fn report_vm(&mut self, node: NodeId, report: &VmReport, at: Timestamp) {
         let id = &report.instance;
-        let tracks_restarts = self.level() >= Some(crate::state::workload::rollouts::SINCE);
+        let tracks_restarts = self.level() >= Some(ROLLOUTS_SINCE);
         let Some(instance) = self.instances.get_mut(id) else { return };
         let Some(placement) = instance.placement.as_mut() else { return };
         if placement.node != node || placement.unit.generation != report.generation {

@@ -3,13 +3,11 @@
 //! `Placement::restarts` counts the restarts of one runner, because rollouts judge a release by it. The restarts of
 //! earlier placements on the same node are kept separately.
 
-use blixard_model::types::{Level, NodeId};
+use blixard_model::types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::state::replay::levels::EARLIER_RESTARTS_SINCE;
 use crate::state::{Instance, Placement, State};
-
-/// The feature level from which restarts outlive their placement.
-const SINCE: Level = Level(7);
 
 /// The restarts of an instance on its last node that its current placement does not count. Never zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -32,7 +30,8 @@ impl State {
     pub(in crate::state) fn restarts_after_release(&self, instance: &Instance) -> Option<EarlierRestarts> {
         let Some(placement) = &instance.placement else { return instance.extras.as_ref()?.earlier_restarts };
         let count = instance.restarts_on_host();
-        (count > 0 && self.level() >= Some(SINCE)).then_some(EarlierRestarts { node: placement.node, count })
+        (count > 0 && self.level() >= Some(EARLIER_RESTARTS_SINCE))
+            .then_some(EarlierRestarts { node: placement.node, count })
     }
 
     /// Continues the restart count of `instance` in its `next` placement. Returns the restarts that `next` omits.

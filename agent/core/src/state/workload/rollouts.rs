@@ -18,9 +18,10 @@
 use blixard_model::command::{Reply, RolloutStep};
 use blixard_model::manifest::{UpdatePolicy, VmSpec};
 use blixard_model::refusal::Refusal;
-use blixard_model::types::{InstanceId, Level, Timestamp, VmName};
+use blixard_model::types::{InstanceId, Timestamp, VmName};
 
 use crate::state::packed::Packed;
+use crate::state::replay::levels::{RELEASES_SINCE, ROLLOUTS_SINCE};
 use crate::state::workload::root_volume::RootVolumeSpec;
 use crate::state::workload::vms::unknown;
 use crate::state::{EventKind, Instance, Placement, RolloutEvent, State, Vm};
@@ -28,12 +29,6 @@ use crate::state::{EventKind, Instance, Placement, RolloutEvent, State, Vm};
 mod phases;
 
 pub use phases::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
-
-/// The feature level from which changes are rolled out and a restart resets `Placement::phase_since`.
-pub const SINCE: Level = Level(3);
-
-/// The feature level from which releases have a probation, and a rollout outlasts changes that keep the release.
-const RELEASES_SINCE: Level = Level(7);
 
 /// Maximum length of a rollout's failure reason.
 const MAX_REASON_CHARS: usize = 500;
@@ -123,7 +118,7 @@ impl State {
             self.dirty.previous_specs.insert(name.clone());
         }
 
-        if self.level() >= Some(SINCE)
+        if self.level() >= Some(ROLLOUTS_SINCE)
             && let Some(before) = before
             && let Some(vm) = vm
         {
@@ -317,7 +312,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Lets a rollout that is idle or rolling back go on to the `declared` spec.
+    /// Lets a rollout that is idle or rolling back proceed to the `declared` spec.
     fn continue_rollout(&mut self, name: &VmName, declared: &VmSpec, known: Rollout, at: Timestamp) {
         if known.phase != RolloutPhase::Halted {
             let has_data = self.may_change_data(declared) || self.may_change_data(&known.last_good);
@@ -341,6 +336,10 @@ impl State {
     /// Rolls a VM back to its previous spec at a user's request.
     pub(in crate::state) fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
+        if self.orders_runners() {
+            // An absent host may run a later release than the restored state shows, and its report would cancel this.
+            self.check_none_absent()?;
+        }
         if self.is_behind_its_data(name) {
             // The declared spec is itself the earlier one, and has waited for this request.
             self.request_runners(name, &vm.spec, at);

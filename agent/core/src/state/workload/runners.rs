@@ -7,13 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::command::InstancePhase;
 use blixard_model::manifest::VmSpec;
-use blixard_model::types::{Failover, InstanceId, Level, NodeId, StorePath, VmName};
+use blixard_model::types::{Failover, InstanceId, NodeId, StorePath, VmName};
 
 use super::vms::{RunnerKey, key_of};
+use crate::state::replay::levels::REPLACED_RUNNERS_SINCE;
 use crate::state::{Placement, Rollout, State};
-
-/// The feature level from which a placement records the runners that it has replaced.
-pub(super) const REPLACED_RUNNERS_SINCE: Level = Level(7);
 
 /// Why an instance cannot start on any node.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -15,29 +15,22 @@
 use blixard_model::command::{MAX_MESSAGE_CHARS, MAX_TASK_COMMAND_BYTES, Reply, TaskPhase, TaskReport, TaskSpec};
 use blixard_model::format::{self, VALUES_SINCE};
 use blixard_model::refusal::Refusal;
-use blixard_model::types::{Exit, Level, NodeId, TaskId, Timestamp};
+use blixard_model::types::{Exit, NodeId, TaskId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
+use crate::state::replay::levels::{RECOVERY_SINCE, TASK_OPTIONS_SINCE};
+use crate::state::replay::{LegacyText as _, STOP_TIMEOUT_MS};
 
-mod legacy;
 pub(in crate::state) mod ordering;
 
 /// Maximum number of stored tasks, including finished ones. The oldest finished task is evicted first.
 pub const MAX_TASKS: usize = 100_000;
-/// The task limit before feature level 4.
-const LEGACY_MAX_TASKS: usize = 1_000;
-/// The feature level that introduced `TaskOptions`.
-pub const SINCE: Level = Level(4);
-/// The feature level from which hosts confirm stops, and schedules recover from wrong clocks and unplaceable runs.
-const RECOVERY_SINCE: Level = Level(7);
 /// Maximum total size of all tasks' command lines and labels, from feature level 4 on.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_RETRIES: u32 = 100;
 /// How far the clocks of two hosts may differ. A recorded time that is further in the future stems from a wrong clock.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
-/// Below feature level 7, the time for a cancelled or timed-out task to stop: the unit's stop timeout plus a margin.
-const STOP_TIMEOUT_MS: u64 = 40_000;
 /// The delay before the first retry. It doubles with each retry, up to `MAX_RETRY_DELAY_MS`.
 const RETRY_DELAY_MS: u64 = 10_000;
 const MAX_RETRY_DELAY_MS: u64 = 600_000;
@@ -145,13 +138,13 @@ pub fn is_in_future(time: Timestamp, now: Timestamp) -> bool {
 
 impl State {
     /// Returns whether the feature level has confirmed stops, and schedules that recover by themselves.
-    pub fn recovers_tasks(&self) -> bool {
+    pub(in crate::state) fn recovers_tasks(&self) -> bool {
         self.level() >= Some(RECOVERY_SINCE)
     }
 
     /// Evicts the oldest finished tasks until a new task of `more` bytes fits within the count and size limits.
     fn evict_tasks(&mut self, more: usize) -> Result<(), Refusal> {
-        if self.level() < Some(SINCE) {
+        if self.level() < Some(TASK_OPTIONS_SINCE) {
             return self.evict_tasks_legacy();
         }
 
@@ -175,19 +168,6 @@ impl State {
             self.tasks.remove(&id);
             self.dirty.tasks.insert(id);
         }
-        Ok(())
-    }
-
-    fn evict_tasks_legacy(&mut self) -> Result<(), Refusal> {
-        if self.tasks.len() < LEGACY_MAX_TASKS {
-            return Ok(());
-        }
-        let finished = self.tasks.iter().find(|(_, task)| task.is_finished()).map(|(id, _)| *id);
-        let Some(finished) = finished else {
-            return Err(Refusal::TooManyTasks { max: LEGACY_MAX_TASKS });
-        };
-        self.tasks.remove(&finished);
-        self.dirty.tasks.insert(finished);
         Ok(())
     }
 
@@ -279,7 +259,7 @@ impl State {
 
     pub(in crate::state) fn place_task(&mut self, id: TaskId, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
         let Some(task) = self.tasks.get(&id) else { return Err(Refusal::PlaceUnknownTask { task: id }) };
-        if task.node.is_some() || (task.is_finished() && self.level() >= Some(SINCE)) {
+        if task.node.is_some() || (task.is_finished() && self.level() >= Some(TASK_OPTIONS_SINCE)) {
             return Err(Refusal::TaskAlreadyPlaced { task: id });
         }
         self.check_none_absent()?;

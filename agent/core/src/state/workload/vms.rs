@@ -4,15 +4,13 @@ use blixard_model::author::Author;
 use blixard_model::command::{Presence, Reply};
 use blixard_model::manifest::{InvalidField, MAX_VMS, Manifest, VmSpec};
 use blixard_model::refusal::Refusal;
-use blixard_model::types::{Generation, Hash, InstanceId, Level, Timestamp, VmName};
+use blixard_model::types::{Generation, Hash, InstanceId, Timestamp, VmName};
 use serde::Deserialize;
 
 use super::manifests::KnownConflict;
 use crate::state::packed::Packed;
+use crate::state::replay::levels::STOP_MANIFEST_VM_SINCE;
 use crate::state::{Instance, Owner, State, Vm};
-
-/// The feature level from which a user can stop a manifest-owned VM.
-const STOP_MANIFEST_VM_SINCE: Level = Level(3);
 
 /// Half of the SHA-256 of a runner's path.
 pub(in crate::state) type RunnerKey = u128;

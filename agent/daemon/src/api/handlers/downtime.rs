@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use blixard_core::predict::forecast::{Drain, DrainKind, DrainedVolumes, ForecastError, drain_plan};
-use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, State};
+use blixard_core::state::State;
 use blixard_model::command::{Command, Downtime};
+use blixard_model::limits;
 use blixard_model::manifest::LiveMode;
 use blixard_model::types::NodeId;
-use blixard_model::{limits, replication};
 use blixard_proto::api as proto;
 use tonic::Status;
 
@@ -41,13 +41,6 @@ impl Service {
             kind: DrainKind::Reboot(reboot_order(state, raft_status, &nodes)),
             volumes: rebooted_volumes(state, &request),
             live: rebooted_live_mode(state, &request),
-        })?;
-        // Below level 7, `apply` would queue all nodes again.
-        let nodes = self.read(|state, _| match state.rolling_reboot() {
-            Some(reboots) if nodes.is_empty() && state.level() < Some(ACCEPTED_DOWNTIME_SINCE) => {
-                reboots.pending.iter().chain(&reboots.current).copied().collect()
-            }
-            _ => nodes,
         })?;
         let Drain { volumes, live: mode, .. } = drain;
         let downtime =
@@ -119,20 +112,12 @@ impl Service {
         downtime: Downtime,
         volumes: DrainedVolumes,
     ) -> Result<u64, Status> {
-        let moves_volumes = volumes == DrainedVolumes::Move;
-        // At an earlier level, the drain would stop VMs with volumes at once. This raises the level, or is refused.
-        if moves_volumes && self.read(|state, _| state.level() < Some(replication::SINCE))? {
-            self.change(Command::DrainVolumes { node }).await?;
-        }
         let mut index = self.change(command).await?;
-        if moves_volumes {
+        if volumes == DrainedVolumes::Move {
             index = self.change(Command::DrainVolumes { node }).await?;
         }
-        let is_needed = |state: &State| {
-            let is_empty = downtime == Downtime::None && *state.accepted_downtime(node) == Downtime::None;
-            state.level() >= Some(ACCEPTED_DOWNTIME_SINCE) && !is_empty
-        };
-        if self.read(|state, _| is_needed(state))? {
+        let has_accepted = self.read(|state, _| *state.accepted_downtime(node) != Downtime::None)?;
+        if downtime != Downtime::None || has_accepted {
             return self.change(Command::AcceptDowntime { node, downtime }).await;
         }
         Ok(index)

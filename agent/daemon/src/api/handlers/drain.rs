@@ -1,7 +1,6 @@
 //! Cordons, drains and uncordons nodes, and restarts instances.
 
 use blixard_core::predict::forecast::{Drain, DrainKind, DrainedVolumes};
-use blixard_core::schedule::maintenance::admission::BUDGETED_REQUESTS_SINCE;
 use blixard_model::command::{Command, Downtime};
 use blixard_model::manifest::LiveMode;
 use blixard_model::types::{Availability, Generation, InstanceId};
@@ -56,17 +55,11 @@ impl Service {
         let instance: InstanceId = parse(&request.instance)?;
         let generation = self.read(|state, _| state.instances().get(&instance).map(|known| known.generation))?;
         let generation = generation.ok_or_else(|| unknown(&instance))?;
-        let budgeted = self.is_budgeted()?;
         let index = match request.exited_generation {
-            0 => self.change(Command::Restart { instance, force: request.force && budgeted }).await?,
+            0 => self.change(Command::Restart { instance, force: request.force }).await?,
             exited => self.start_exited(&instance, Generation(exited)).await?,
         };
-        Ok(proto::RestartInstanceReply { index, generation: generation.0, budgeted })
-    }
-
-    /// Returns whether the leader checks moves and restarts. If not, `force` must not raise the feature level.
-    pub(crate) fn is_budgeted(&self) -> Result<bool, Status> {
-        self.read(|state, _| state.level() >= Some(BUDGETED_REQUESTS_SINCE))
+        Ok(proto::RestartInstanceReply { index, generation: generation.0, budgeted: true })
     }
 }
 

@@ -5,7 +5,7 @@ use blixard_core::schedule::maintenance::migrations::{blocked_reason, live_mode}
 use blixard_core::state::State;
 use blixard_model::command::Command;
 use blixard_model::manifest::LiveMode;
-use blixard_model::migration::{BlockedReason, SINCE};
+use blixard_model::migration::BlockedReason;
 use blixard_model::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
@@ -59,14 +59,14 @@ pub(crate) fn check_drain(plan: &DrainPlan, mode: LiveMode) -> Result<(), Status
 }
 
 impl Service {
-    /// Records the mode of the drain of `node`, or else of the rolling reboot. Below the feature level nothing migrates.
+    /// Records the mode of the drain of `node`, or else of the rolling reboot.
     pub(crate) async fn set_live_mode(&self, node: Option<NodeId>, mode: LiveMode) -> Result<(), Status> {
         let is_needed = |state: &State| {
             let known = match node {
                 Some(node) => state.nodes().get(&node).map(|member| member.live_mode),
                 None => state.rolling_reboot().map(|reboots| reboots.live_mode),
             };
-            state.level() >= Some(SINCE) && known.unwrap_or_default() != mode
+            known.unwrap_or_default() != mode
         };
         if self.read(|state, _| is_needed(state))? {
             self.change(Command::DrainLive { node, mode }).await?;

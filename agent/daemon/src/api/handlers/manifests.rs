@@ -2,7 +2,7 @@
 
 use blixard_core::state::State;
 use blixard_model::author::{Author, Revision};
-use blixard_model::command::{Command, CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
+use blixard_model::command::{Command, CommandResponse, ManifestOrigin, ManifestReply, Reply};
 use blixard_model::limits;
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Hash, NodeId, NodeName};
@@ -30,10 +30,6 @@ impl Service {
             return self.change_manifest(Command::OfferManifest { manifest: parse_manifest(&json)?, from }).await;
         }
         let manifest = in_background(move || Ok(EncodedManifest::new(&parse_manifest(&json)?))).await?;
-        // An upload must not raise the feature level unless the manifest requires that.
-        if self.read(|state, _| state.level())?.max(Some(manifest.level())) < Some(MANIFEST_PARTS_SINCE) {
-            return self.change_manifest(manifest.inline_offer(from)).await;
-        }
         let handle = self.handle()?;
         let mut submission = Submission::new(&handle, &manifest);
         loop {

@@ -10,7 +10,7 @@ use blixard_model::limits;
 use blixard_model::manifest::LiveMode;
 use blixard_model::migration::Phase;
 use blixard_model::refusal::{CopyRefusal, Refusal, RefusalReason};
-use blixard_model::replication::{self, Handover};
+use blixard_model::replication::Handover;
 use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
@@ -32,14 +32,10 @@ impl Service {
         let command = self.move_command(&request).await?;
         let instance: InstanceId = parse(&request.instance)?;
         let reply = self.begin_move(&instance, command).await?;
-        let forget = Command::ForgetChosenNode { instance: instance.clone() };
-        let is_recorded = |state: &State| {
-            state.level() >= Some(forget.since()) && state.scheduling_record(&instance).chosen_node.is_some()
-        };
         if request.is_rebalancing {
             self.await_fresh(proto::Freshness::Linearizable).await?;
-            if self.read(|state, _| is_recorded(state))? {
-                self.change(forget).await?;
+            if self.read(|state, _| state.scheduling_record(&instance).chosen_node.is_some())? {
+                self.change(Command::ForgetChosenNode { instance }).await?;
             }
         }
         Ok(reply)
@@ -115,10 +111,9 @@ impl Service {
             return Ok(Command::Migrate { instance, to, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
         }
         if with_volumes {
-            self.check_copy_support()?;
             return Ok(Command::MoveVolumes { instance, to, force, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
         }
-        Ok(Command::Move { instance, to, abandon_volumes, force: force && self.is_budgeted()? })
+        Ok(Command::Move { instance, to, abandon_volumes, force })
     }
 
     /// Refuses to copy damaged volumes to a third host, which would replace the standby that has them intact.
@@ -133,22 +128,6 @@ impl Service {
                 )))
             }
             _ => Ok(()),
-        })?
-    }
-
-    /// Refuses if some agents are known to be too old to copy volumes. The leader checks this again.
-    pub(crate) fn check_copy_support(&self) -> Result<(), Status> {
-        let lacking = self.handle()?.outlook().map_or_default(|upgrade| upgrade.lacking);
-        self.read(|state, _| {
-            if lacking.is_empty() || state.level() >= Some(replication::SINCE) {
-                return Ok(());
-            }
-            Err(Status::failed_precondition(format!(
-                "cannot move volumes: that requires feature level {}; hint: upgrade Blixard on {}; start or remove \
-                 any host that is down",
-                replication::SINCE,
-                state.names_of(&lacking)
-            )))
         })?
     }
 
@@ -170,7 +149,6 @@ impl Service {
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let standby = self.read(|state, _| state.instances().get(&instance).map(|known| known.standby().copied()))?;
         let standby = standby.ok_or_else(|| unknown(&instance))?;
-        // This must not reach the leader, which would raise the feature level first.
         let standby = standby.ok_or_else(|| refuse_copy(&instance, CopyRefusal::NoCompleteCopy))?;
         // No copy is of time 0, so `apply` refuses any other date, unless it has a more important reason.
         let complete_at = standby.complete_at.filter(|at| copy_date(at.0) == request.date).unwrap_or(Timestamp(0));

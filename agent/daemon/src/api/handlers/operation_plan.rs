@@ -112,9 +112,6 @@ impl Service {
     }
 
     async fn plan_with(&self, command: Command, drains: Drains) -> Result<OperationPlan, Status> {
-        if drains.moves_volumes {
-            self.check_copy_support()?;
-        }
         if let Some(caller) = Caller::current() {
             audit::authorise_command(&caller, &command)?;
         }
@@ -159,7 +156,7 @@ fn plan_of_manifest(state: &State, raft_status: &RaftStatus, manifest: &Manifest
 /// Applies `command` to a copy of the state, and returns its refusal as an error.
 fn rehearse(copy: &mut State, raft_status: &RaftStatus, command: Command) -> Result<(), Status> {
     // The leader raises the feature level for such a command, or says which hosts prevent that.
-    if copy.level() < Some(command.since().max(copy.level_for(&command))) {
+    if copy.level() < Some(command.since()) {
         return Ok(());
     }
     // The leader makes this check before it proposes the command.

@@ -46,7 +46,7 @@ impl Service {
             if state.instances().len() > MAX_TRACKED_INSTANCES {
                 return proto::ListGuestRunnersReply { guests, ..<_>::default() };
             }
-            let digest = state.runners_digest().map(|digest| digest.0);
+            let digest = Some(state.runners_digest().0);
             proto::ListGuestRunnersReply { guests, runners: instance_runners(state, node, &kept), digest }
         })
     }

@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::host_loss::check_survival;
 use super::host_reports;
+use crate::api::view::leaderless::{Awaited, UnregisteredReboot};
 use crate::api::view::standbys::Relays;
 use crate::api::{Service, to_status, view};
 
@@ -48,7 +49,7 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
 
     // These steps amend the instances, so they come after the last page.
     view::leaderless::show_unreachable(&unreachable_without_quorum(api, handle)?, &mut reply);
-    if let Some(rebooted) = rebooted_without_quorum(api, handle)? {
+    if let Some(rebooted) = unregistered_reboot(api, handle)? {
         view::leaderless::show_rebooted(&rebooted, &mut reply);
     }
     host_reports::show_suspensions(&reports.borrow(), &mut reply);
@@ -56,7 +57,9 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
     view::snapshots::explain_waits(&mut reply);
 
     let mut survival = check_survival(handle, &api.survival).await?;
-    add_survival_caveats(handle, &reply, &mut survival)?;
+    if lacks_quorum(&reply) {
+        survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
+    }
     reply.add_problems(view::survival::problem(&survival));
 
     if let Some(later) = handle.later_epoch() {
@@ -92,6 +95,10 @@ fn show_lost_quorum(handle: &Handle, reply: &mut proto::StatusReply) {
 
 /// Adds the outlook for an upgrade of the cluster, and its problem.
 fn show_upgrade(handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
+    let outdated = handle.outdated_level().map(|outdated| view::upgrade::outdated_problem(&outdated));
+    let is_outdated = outdated.is_some();
+    reply.add_problems(outdated);
+
     let Some(outlook) = handle.outlook() else { return Ok(()) };
     // The outlook is refreshed only some time after the level has been raised.
     if handle.read(|state, _| state.level() >= Some(outlook.level)).map_err(|error| to_status(&error))? {
@@ -104,7 +111,10 @@ fn show_upgrade(handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), S
     if let Some(cluster) = &mut reply.cluster {
         cluster.upgrade = Some(upgrade);
     }
-    reply.add_problems(problem);
+    // At an outdated level, the agents wait, and not their manifests.
+    if !is_outdated {
+        reply.add_problems(problem);
+    }
     Ok(())
 }
 
@@ -150,24 +160,6 @@ fn show_own_port_faults(api: &Service, reply: &mut proto::StatusReply) {
     reply.add_problems(api.ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
 }
 
-/// Adds what the survival check cannot know: it assumes a quorum, and needs inventories to see a missing runner.
-fn add_survival_caveats(
-    handle: &Handle,
-    reply: &proto::StatusReply,
-    survival: &mut proto::Survival,
-) -> Result<(), Status> {
-    if lacks_quorum(reply) {
-        survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
-    }
-
-    let has_inventories =
-        handle.read(|state, _| state.runners_digest().is_some()).map_err(|error| to_status(&error))?;
-    if !has_inventories && reply.problem_details.iter().any(|problem| problem.is(ProblemCode::RunnerMissing)) {
-        survival.unknown.push("whether a failover would choose a host that lacks the runner".to_owned());
-    }
-    Ok(())
-}
-
 /// Replaces all hints on a host of an earlier epoch, because they would give up the hosts that have the current data.
 fn advise_only_rejoin(reason: &str, reply: &mut proto::StatusReply) {
     let ErrorText { message, hint } = ErrorText::parse(reason);
@@ -190,22 +182,30 @@ pub(crate) fn explain_unreachable(api: &Service, instances: &mut [proto::Explain
     let hosts: BTreeSet<String> = api.read(|state, _| {
         unreachable.iter().filter(|node| state.is_alive(**node)).map(|node| state.name_of(*node)).collect()
     })?;
-    let rebooted = rebooted_without_quorum(api, &api.handle()?)?;
+    let rebooted = unregistered_reboot(api, &api.handle()?)?;
     for explained in instances {
         view::leaderless::explain_unreachable(&hosts, explained);
-        if let Some(host) = &rebooted {
-            view::leaderless::explain_rebooted(host, explained);
+        if let Some(rebooted) = &rebooted {
+            view::leaderless::explain_rebooted(rebooted, explained);
         }
     }
     Ok(())
 }
 
-/// Returns this host's name if it has no quorum, and has not registered its boot. It starts no VM before that.
-pub(crate) fn rebooted_without_quorum(api: &Service, handle: &Handle) -> Result<Option<String>, Status> {
+/// Returns this host's reboot, if the host cannot register it. It starts no VM before that.
+pub(crate) fn unregistered_reboot(api: &Service, handle: &Handle) -> Result<Option<UnregisteredReboot>, Status> {
+    let is_level_outdated = handle.outdated_level().is_some();
     let read = handle.read(|state, raft_status| {
         let member = state.nodes().get(&raft_status.node)?;
         let has_rebooted = member.boot? != *api.boot.get()?;
-        (has_rebooted && !raft_status.has_quorum()).then(|| member.name.to_string())
+        let awaits = if !raft_status.has_quorum() {
+            Awaited::Quorum
+        } else if is_level_outdated {
+            Awaited::FeatureLevel
+        } else {
+            return None;
+        };
+        has_rebooted.then(|| UnregisteredReboot { host: member.name.to_string(), awaits })
     });
     read.map_err(|error| to_status(&error))
 }

@@ -9,7 +9,7 @@ use crate::api::{Service, parse};
 
 impl Service {
     pub(crate) async fn submit_task(&self, request: proto::RunTaskRequest) -> Result<proto::RunTaskReply, Status> {
-        let spec = spec(request, self.read(|state, _| state.recovers_tasks())?)?;
+        let spec = spec(request)?;
         let CommandResponse { index, reply } = self.propose(Command::RunTask(spec)).await?;
         match reply {
             Reply::Task(id) => Ok(proto::RunTaskReply { task: id.to_string(), index }),
@@ -18,10 +18,10 @@ impl Service {
     }
 }
 
-/// Converts a request into a task specification. `stores_calendar` is whether the feature level allows that.
-fn spec(request: proto::RunTaskRequest, stores_calendar: bool) -> Result<TaskSpec, Status> {
+/// Converts a request into a task specification.
+fn spec(request: proto::RunTaskRequest) -> Result<TaskSpec, Status> {
     let proto::RunTaskRequest { command, cpus, memory_mib, title, requires, timeout_seconds, retries, due } = request;
-    let calendar = due.as_ref().map(|due| &due.calendar).filter(|hash| stores_calendar && !hash.is_empty());
+    let calendar = due.as_ref().map(|due| &due.calendar).filter(|hash| !hash.is_empty());
     let calendar = calendar.map(|hash| parse(hash)).transpose()?;
     let terms = TaskOptions {
         name: if title.is_empty() { None } else { Some(parse(&title)?) },

@@ -37,11 +37,6 @@ impl Service {
 
     pub(crate) async fn delete_user(&self, name: &str) -> Result<proto::RemoveUserReply, Status> {
         let name = parse(name)?;
-        // Check first: the leader would raise the feature level for the command before rejecting it.
-        self.await_fresh(proto::Freshness::Linearizable).await?;
-        if self.read(|state, _| state.users().is_empty())? {
-            return Err(Status::failed_precondition("the cluster has no users"));
-        }
         self.change(Command::RemoveUser { name }).await?;
         Ok(proto::RemoveUserReply {})
     }

@@ -34,7 +34,7 @@ impl Service {
         let mut trace = None;
         if let Some(caller) = Caller::current() {
             authorise_command(&caller, &command)?;
-            if let Some(action) = self.read(|state, _| recordable_action(state, &command))? {
+            if let Some(action) = self.read(|state, _| command_action(state, &command))? {
                 record = Some(AuditAction { user: caller.person, ..action });
                 trace = caller.trace;
             }
@@ -57,17 +57,6 @@ impl Service {
     }
 }
 
-/// Returns the audit record for `command`, if it has one and the feature level allows it.
-fn recordable_action(state: &State, command: &Command) -> Option<AuditAction> {
-    let action = command_action(state, command)?;
-    // An audit record alone must not raise the feature level, which would prevent downgrades.
-    let level_with_command = state.level().max(Some(command.since()));
-    if level_with_command < Some(AuditAction::SINCE) {
-        return None;
-    }
-    Some(action)
-}
-
 /// Records an action in the events, or else in this host's journal. Outlasts an election or a short loss of the quorum.
 pub async fn record(handle: Handle, action: AuditAction) {
     let began = Instant::now();
@@ -75,11 +64,13 @@ pub async fn record(handle: Handle, action: AuditAction) {
     let mut is_logged = false;
     loop {
         let result = try_record(&handle, action.clone()).await;
-        if !matches!(result, Ok(true)) && !std::mem::replace(&mut is_logged, true) {
+        if result.is_err() && !std::mem::replace(&mut is_logged, true) {
             let AuditAction { user, description, .. } = &action;
             tracing::info!(person = user, order = description, "a user's action may be missing from the audit events");
         }
-        if matches!(result, Ok(_) | Err(ProposeError::Stopped)) || may_retry.is_err() || began.elapsed() > RETRY_TIMEOUT
+        if matches!(result, Ok(()) | Err(ProposeError::Stopped))
+            || may_retry.is_err()
+            || began.elapsed() > RETRY_TIMEOUT
         {
             return;
         }
@@ -87,15 +78,12 @@ pub async fn record(handle: Handle, action: AuditAction) {
     }
 }
 
-/// Returns whether the action was recorded, which the feature level may not allow.
+/// Records an action in the events.
 ///
 /// # Errors
 /// The action may or may not have been recorded.
-pub async fn try_record(handle: &Handle, action: AuditAction) -> Result<bool, ProposeError> {
-    if !handle.read(|state, _| state.level() >= Some(AuditAction::SINCE)).unwrap_or(false) {
-        return Ok(false);
-    }
-    handle.propose_for(Command::RecordAction, Some(action), None).await.map(|_| true)
+pub async fn try_record(handle: &Handle, action: AuditAction) -> Result<(), ProposeError> {
+    handle.propose_for(Command::RecordAction, Some(action), None).await.map(drop)
 }
 
 /// Returns an audit record about the whole cluster.

@@ -56,12 +56,11 @@ pub fn conflicts(
                 Some(Reservation::Broadcast) => "the broadcast address of its network".to_owned(),
                 Some(Reservation::Host(node)) => format!("also an address of host {}", state.name_of(node)),
             };
-            let first = if state.skips_reserved_addresses() { "" } else { "exclude the address from the range, then " };
             problems.push(Problem::new(
                 ProblemCode::AddressConflict,
                 Subject::Instance(&id.to_string()),
                 format!("{id} has the address {ip}, which is {owner}"),
-                format!("{first}run `blixard vm restart {id}` to assign another address"),
+                format!("run `blixard vm restart {id}` to assign another address"),
             ));
         }
     }

@@ -55,17 +55,35 @@ pub fn explain_unreachable(hosts: &BTreeSet<String>, explained: &mut proto::Expl
     }
 }
 
-/// Shows that the lease and the instances of `host` have ended with a reboot that the state lacks.
-pub fn show_rebooted(host: &str, reply: &mut proto::StatusReply) {
+/// A reboot that the state lacks.
+pub struct UnregisteredReboot {
+    pub host: String,
+    pub awaits: Awaited,
+}
+
+/// What a host needs in order to register.
+#[derive(Clone, Copy)]
+pub enum Awaited {
+    Quorum,
+    FeatureLevel,
+}
+
+/// Shows that the lease and the instances of a host have ended with its reboot.
+pub fn show_rebooted(reboot: &UnregisteredReboot, reply: &mut proto::StatusReply) {
+    let host = reboot.host.as_str();
+    let hint = match reboot.awaits {
+        Awaited::Quorum => "restore the quorum",
+        Awaited::FeatureLevel => "upgrade the other hosts",
+    };
+
     for node in reply.nodes.iter_mut().filter(|node| node.name == host && node.lease() == Some(LeaseState::Armed)) {
         node.lease = LeaseState::Unarmed.to_string();
     }
     let mut problems = Vec::new();
     let mut down = BTreeSet::new();
     for instance in reply.instances.iter_mut().filter(|instance| is_active_on(host, instance)) {
-        show_pending(instance);
+        show_pending(instance, reboot.awaits);
         let message = format!("{} is down: {}", instance.name, instance.reason);
-        let hint = "restore the quorum";
         problems.push(Problem::new(ProblemCode::InstancePending, Subject::Instance(&instance.name), message, hint));
         down.insert(instance.name.clone());
     }
@@ -76,9 +94,9 @@ pub fn show_rebooted(host: &str, reply: &mut proto::StatusReply) {
 }
 
 /// Like [`show_rebooted`], for an explanation.
-pub fn explain_rebooted(host: &str, explained: &mut proto::Explained) {
-    if let Some(instance) = explained.instance.as_mut().filter(|instance| is_active_on(host, instance)) {
-        show_pending(instance);
+pub fn explain_rebooted(reboot: &UnregisteredReboot, explained: &mut proto::Explained) {
+    if let Some(instance) = explained.instance.as_mut().filter(|instance| is_active_on(&reboot.host, instance)) {
+        show_pending(instance, reboot.awaits);
         explained.migration.clear();
     }
 }
@@ -88,10 +106,14 @@ fn is_active_on(host: &str, instance: &proto::Instance) -> bool {
         && instance.state().is_some_and(|state| !state.has_exited() && state != InstanceState::Stopping)
 }
 
-fn show_pending(instance: &mut proto::Instance) {
+fn show_pending(instance: &mut proto::Instance, awaits: Awaited) {
+    let condition = match awaits {
+        Awaited::Quorum => "without a quorum",
+        Awaited::FeatureLevel => "at the cluster's feature level",
+    };
     instance.state = InstanceState::Pending.to_string();
     instance.since = 0;
-    instance.reason = format!("{} has rebooted, and starts no VM without a quorum", instance.node);
+    instance.reason = format!("{} has rebooted, and starts no VM {condition}", instance.node);
 }
 
 fn show_unknown(instance: &mut proto::Instance) {
@@ -110,7 +132,7 @@ mod tests {
         for (host, state) in [("alpha", "running"), ("beta", "running"), ("beta", "stopped")] {
             reply.instances.push(proto::Instance { node: host.into(), state: state.into(), ..<_>::default() });
         }
-        show_rebooted("beta", &mut reply);
+        show_rebooted(&UnregisteredReboot { host: "beta".to_owned(), awaits: Awaited::Quorum }, &mut reply);
         let states: Vec<_> = reply.instances.iter().map(|instance| instance.state.as_str()).collect();
         assert_eq!(states, ["running", "pending", "stopped"]);
         assert_eq!(reply.problems.len(), 1);

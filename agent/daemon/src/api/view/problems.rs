@@ -163,17 +163,6 @@ fn absent(state: &State) -> Option<Problem> {
     let (how, _) = state.cluster()?.epoch_origin?;
     let how = renewal_label(how);
     let names = absent_names(state)?;
-    if let Some((id, location)) = state.newer_volumes().pop_first() {
-        let host = state.name_of(location.node);
-        return Some(Problem::new(
-            ProblemCode::RejoinPending,
-            Subject::Cluster,
-            format!(
-                "no VM is started, because the cluster was {how} and {host} has newer volumes of {id} than it has recorded"
-            ),
-            "switching to them requires feature level 8: upgrade every host, and let all of them rejoin or remove them",
-        ));
-    }
     let volumes = if state.directories().next().is_some() { ", which may also have newer volumes" } else { "" };
     Some(Problem::new(
         ProblemCode::RejoinPending,

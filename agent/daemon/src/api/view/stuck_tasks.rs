@@ -22,7 +22,7 @@ pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut examined = BTreeSet::new();
     for (name, last) in state.last_scheduled() {
-        problems.extend(future_run(state, name, last, now));
+        problems.extend(future_run(name, last, now));
         let Some((oldest, _)) = state.active_tasks_named(name).next() else { continue };
         let first = state.task_blocker(oldest).unwrap_or(oldest);
         examined.insert(first);
@@ -38,20 +38,15 @@ pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
     problems
 }
 
-fn future_run(state: &State, name: &TaskName, last: LastRun, now: Timestamp) -> Option<Problem> {
+fn future_run(name: &TaskName, last: LastRun, now: Timestamp) -> Option<Problem> {
     if !is_in_future(last.at, now) {
         return None;
     }
     let name = name.to_string();
     let cause = "its last run is recorded in the future, so a clock is or was wrong";
-    let (code, message, hint) = if state.recovers_tasks() {
-        let hint = "check the clocks with `blixard doctor`";
-        (ProblemCode::TaskClockSkew, format!("task {name} continues at its next scheduled time: {cause}"), hint)
-    } else {
-        let hint = "correct the clocks, then upgrade all hosts or rename the task";
-        (ProblemCode::TaskStuck, format!("task {name} is stuck: {cause}"), hint)
-    };
-    Some(Problem::new(code, Subject::Task(&name), message, hint))
+    let message = format!("task {name} continues at its next scheduled time: {cause}");
+    let hint = "check the clocks with `blixard doctor`";
+    Some(Problem::new(ProblemCode::TaskClockSkew, Subject::Task(&name), message, hint))
 }
 
 fn full_queue(state: &State, name: &TaskName, first: TaskId) -> Option<Problem> {

@@ -13,8 +13,8 @@ const MAX_NAMES: usize = 5;
 
 /// The hosts that are predicted to start an instance, and are not known to have its runner.
 pub struct Unknowns {
-    /// The runners that a current report covers. Below feature level 8, hosts report nothing to check.
-    digest: Option<RunnersDigest>,
+    /// The runners that a current report covers.
+    digest: RunnersDigest,
     is_tracked: bool,
     unexamined: BTreeSet<String>,
     absent: BTreeMap<String, BTreeSet<String>>,
@@ -33,8 +33,7 @@ impl Unknowns {
 
     /// Records that the prediction starts an instance on `node`.
     pub fn add_start(&mut self, state: &State, id: &InstanceId, node: NodeId) {
-        let Some(digest) = self.digest else { return };
-        let Some(inventory) = state.runner_inventory(node).filter(|inventory| inventory.examined == digest) else {
+        let Some(inventory) = state.runner_inventory(node).filter(|inventory| inventory.examined == self.digest) else {
             self.unexamined.insert(state.name_of(node));
             return;
         };

@@ -1,6 +1,6 @@
 //! The cluster's next feature level, and the hosts that block it.
 
-use blixard_cluster::server::TICK;
+use blixard_cluster::server::{OutdatedLevel, TICK};
 use blixard_core::state::State;
 use blixard_core::upgrade::PendingUpgrade;
 use blixard_model::format;
@@ -8,6 +8,7 @@ use blixard_model::manifest::Manifest;
 use blixard_model::types::Timestamp;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::ErrorText;
 
 /// Returns the progress towards the next feature level, as of `now`.
 pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto::Upgrade {
@@ -26,6 +27,13 @@ pub fn precondition(state: &State, outlook: &PendingUpgrade, manifest: &Manifest
         let lacking = state.names_of(&outlook.lacking);
         format!("first upgrade Blixard on {lacking}: the manifest requires feature level {level}")
     })
+}
+
+/// Returns the problem of a cluster whose level is too old for this agent.
+pub fn outdated_problem(outdated: &OutdatedLevel) -> Problem {
+    let text = outdated.to_string();
+    let ErrorText { message, hint } = ErrorText::parse(&text);
+    Problem::new(ProblemCode::UpgradeRequired, Subject::Cluster, message, hint.unwrap_or_default())
 }
 
 /// Returns a problem if manifests are waiting for agent upgrades.

@@ -1,5 +1,5 @@
-use blixard_model::command::{InstancePhase, Reply};
-use blixard_model::types::ClusterEpoch;
+use blixard_model::command::{Command, InstancePhase, Reply};
+use blixard_model::types::{ClusterEpoch, Level};
 
 use super::*;
 use crate::reconcile::should_report_return;
@@ -86,17 +86,19 @@ fn a_host_returns_only_after_it_has_reported_its_volumes() {
 }
 
 #[test]
-fn a_cluster_at_an_earlier_level_must_raise_it_only_if_a_host_has_newer_volumes() {
-    for (since, required) in [(1, Level::OLDEST), (5, SINCE)] {
-        let mut fixture = recovered(3);
-        fixture.state.cluster.as_mut().unwrap().level = Level(7);
-        fixture.rows =
-            fixture.state.all_rows().into_iter().map(|row| ((row.table, row.key), row.value.unwrap())).collect();
-        fixture.propose(Command::Rejoin { host: new_node(2), was_in: ClusterEpoch::FIRST });
-        fixture.propose(Command::ReportVolumes { node: NodeId(2), directories: vec![directory(since)] });
-        assert_eq!(fixture.state.volumes_on(&id("db-0")), Some(NodeId(1)), "level 7 applies the report as released");
-        assert_eq!(fixture.state.level_for(&Command::ReturnNode { node: NodeId(2) }), required);
-    }
+fn newer_volumes_that_were_reported_at_level_7_are_used_once_their_host_returns() {
+    let mut fixture = recovered(3);
+    fixture.state.cluster.as_mut().unwrap().level = Level(7);
+    fixture.rows = fixture.state.all_rows().into_iter().map(|row| ((row.table, row.key), row.value.unwrap())).collect();
+    fixture.propose(Command::Rejoin { host: new_node(2), was_in: ClusterEpoch::FIRST });
+    fixture.propose(Command::ReportVolumes { node: NodeId(2), directories: vec![directory(5)] });
+    assert_eq!(fixture.state.volumes_on(&id("db-0")), Some(NodeId(1)), "level 7 applies the report as released");
+
+    fixture.decide(Command::RaiseLevel { level: Level::PREVIOUS_RELEASE });
+    fixture.start_agent(2, BOOT);
+    assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done);
+    rejoin(&mut fixture, 1, &[directory(1)]);
+    assert_eq!(outcome(fixture), (Some(2), 5));
 }
 
 #[test]
@@ -107,7 +109,6 @@ fn a_lost_primary_can_be_confirmed_dead_so_that_its_standby_s_copy_can_be_accept
     let complete_at = Timestamp(5);
     fixture.report_copy(2, blixard_model::replication::CopyReport::Holds(Some(complete_at)));
     let confirm = Command::ConfirmDead { node: NodeId(1), abandon_volumes: false };
-    assert_eq!(fixture.state.level_for(&confirm), SINCE);
     assert_eq!(fixture.propose(confirm), Reply::Done);
     assert_eq!(fixture.propose(Command::AcceptCopy { instance: id("db-0"), complete_at }), Reply::Done);
     assert_eq!([1, 2, 3].map(|node| fixture.state.must_rejoin(NodeId(node))), [true, false, false]);

@@ -173,33 +173,18 @@ fn a_finished_instance_stays_finished_when_its_node_is_drained() {
 }
 
 #[test]
-fn sizes_are_reported_only_from_level_7() {
-    let (mut fixture, home) = running();
-    let mut found = fixture.state.directories_on(NodeId(home)).to_vec();
-    found[0].size_mib = 5;
-    assert!(report_volumes(NodeId(home), &fixture.state, &found).is_some());
-    fixture.state.cluster.as_mut().unwrap().level = Level(6);
-    assert_eq!(report_volumes(NodeId(home), &fixture.state, &found), None);
-    found[0].written = Timestamp(77);
-    let report = report_volumes(NodeId(home), &fixture.state, &found).unwrap();
-    assert!(matches!(report, Command::ReportVolumes { directories, .. } if directories[0].size_mib == 0));
-}
-
-#[test]
-fn backups_are_reported_only_at_a_feature_level_that_supports_them() {
-    let (mut fixture, home) = running();
-    let home = NodeId(home);
-    let mut found = fixture.state.directories_on(home).to_vec();
-    found[0].backed_up = Timestamp(5);
-    let told = |state: &State, found: &[VolumeDirectory]| match report_volumes(home, state, found) {
-        Some(Command::ReportVolumes { directories, .. }) => Some(directories[0].backed_up),
-        _ => None,
-    };
-    assert_eq!(told(&fixture.state, &found), Some(Timestamp(5)));
-    fixture.state.cluster.as_mut().unwrap().level = Level(4);
-    assert_eq!(told(&fixture.state, &found), None, "the report would raise the feature level by itself");
-    found[0].written = Timestamp(77);
-    assert_eq!(told(&fixture.state, &found), Some(Timestamp(0)));
+fn a_new_size_or_backup_is_reported() {
+    let (fixture, home) = running();
+    let node = NodeId(home);
+    let known = fixture.state.directories_on(node)[0].clone();
+    assert_eq!(report_volumes(node, &fixture.state, std::slice::from_ref(&known)), None);
+    for found in
+        [VolumeDirectory { size_mib: 5, ..known.clone() }, VolumeDirectory { backed_up: Timestamp(5), ..known }]
+    {
+        let directories = vec![found];
+        let report = report_volumes(node, &fixture.state, &directories);
+        assert_eq!(report, Some(Command::ReportVolumes { node, directories }));
+    }
 }
 
 #[test]

@@ -215,6 +215,30 @@ fn an_instance_that_is_down_waits_for_the_lost_manifest() {
 }
 
 #[test]
+fn a_backup_from_before_the_histories_does_not_take_the_data_back() {
+    let mut site = Site::new(UpdatePolicy::Rolling);
+    let mut backup = Fixture::of_nodes(1);
+    backup.state.cluster.as_mut().unwrap().level = Level::PREVIOUS_RELEASE;
+    backup.rows = backup.state.all_rows().into_iter().map(|row| ((row.table, row.key), row.value.unwrap())).collect();
+    backup.declare(&[("db", site.spec(1))]);
+    backup.settle();
+
+    site.deploy(2);
+    site.restore(&backup);
+    site.host.vms.clear();
+    site.settle();
+    let message = site.cluster.placement("db-0").unwrap().message;
+    assert!(message.contains("deployed after the restored state"), "{message}");
+
+    site.cluster.decide(Command::RaiseLevel { level: Level::NEWEST });
+    site.settle();
+    assert_eq!((site.cause(), &site.starts[..]), (Some(HoldCause::EarlierRunner), &[1, 2][..]));
+
+    site.deploy(3);
+    assert_eq!((site.cause(), site.shown()), (None, Some(3)));
+}
+
+#[test]
 fn a_held_instance_restarts_with_its_own_runner_and_goes_back_only_by_a_rollback() {
     let (mut site, _) = restored(UpdatePolicy::Rolling);
     site.settle();
@@ -266,6 +290,17 @@ fn the_manifest_of_a_reinstalled_host_does_not_outrank_those_of_the_absent_ones(
 
     site.boot(2, ChoiceNumber::default());
     assert!(matches!(site.boot(3, newest), Reply::Manifest { result: ManifestReply::Applied, .. }));
+}
+
+#[test]
+fn a_rollback_is_refused_until_every_host_has_reported_after_a_restore() {
+    let mut site = Site::new(UpdatePolicy::Rolling);
+    site.deploy(2);
+    site.cluster.join(2, NodeRole::Server);
+    let backup = site.cluster.clone();
+    site.restore(&backup);
+
+    assert_refused(&site.steer(true), &["are unknown since the cluster was recovered"]);
 }
 
 #[test]

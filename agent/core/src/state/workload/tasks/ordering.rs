@@ -7,13 +7,13 @@
 //! 3. An occurrence is accepted once, unless the clock was set back to before the last accepted occurrence.
 //! 4. No time that a wrong clock recorded delays a schedule, a retry or a timeout once the clock is correct.
 
-use blixard_model::command::{Reply, ScheduledRun, TaskPhase, TaskSpec};
+use blixard_model::command::{Reply, ScheduledRun, TaskSpec};
 use blixard_model::format;
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{Exit, Hash, TaskId, TaskName, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{AbortReason, STOP_TIMEOUT_MS, Task, TaskOrdering, bytes, is_in_future, validate_spec};
+use super::{AbortReason, Task, TaskOrdering, bytes, is_in_future, validate_spec};
 use crate::state::State;
 
 /// Maximum number of runs of one schedule that wait behind an active run. Below feature level 7, one run waits.
@@ -66,16 +66,6 @@ impl State {
         let (blocker, _) =
             self.active_tasks_named(name).find(|(other_id, other)| rank(*other_id, other) < rank(id, task))?;
         Some(blocker)
-    }
-
-    /// Returns whether the previous run may still be stopping, at a feature level at which hosts do not confirm stops.
-    fn awaits_unconfirmed_stop(&self, task: &Task, now: Timestamp) -> bool {
-        let before = task.ordering.after.and_then(|before| self.tasks.get(&before));
-        before.filter(|before| before.node.is_some() && !self.recovers_tasks()).is_some_and(|before| {
-            matches!(before.phase, Some(TaskPhase::Ended(Exit::TimedOut | Exit::Cancelled)))
-                && now.0 < before.phase_since.0.saturating_add(STOP_TIMEOUT_MS)
-                && !is_in_future(before.phase_since, now)
-        })
     }
 
     pub(in crate::state) fn run_task(&mut self, spec: &TaskSpec, at: Timestamp) -> Result<Reply, Refusal> {
@@ -145,14 +135,5 @@ impl State {
             self.abort_task(id, Exit::Skipped, AbortReason::Superseded, at);
         }
         self.active_tasks_named(name).filter(|(_, task)| task.is_active()).count()
-    }
-
-    /// Returns the ordering of a new run below feature level 7, or `None` if the run is skipped.
-    fn legacy_ordering(&self, name: &TaskName, waits: bool) -> Option<TaskOrdering> {
-        let is_unfinished = |task: &Task| !task.is_finished() && task.spec.terms.name.as_ref() == Some(name);
-        match self.tasks.iter().rfind(|(_, task)| is_unfinished(task)) {
-            Some((_, before)) if !waits || before.ordering.after.is_some() => None,
-            before => Some(TaskOrdering { after: before.map(|(id, _)| *id), ..TaskOrdering::default() }),
-        }
     }
 }

@@ -1,5 +1,5 @@
 use blixard_model::command::{Command, ScheduledRun, TaskOptions};
-use blixard_model::types::{Labels, Resources};
+use blixard_model::types::{Labels, Level, Resources};
 
 use super::ordering::MAX_QUEUED_RUNS;
 use super::*;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_core::predict::forecast::{Departure, DrainOutcome};
-use blixard_core::state::{GUARDED_REMOVAL_SINCE, State};
+use blixard_core::state::State;
 use blixard_model::replication::CopyMode;
 use blixard_model::types::{Hypervisor, InstanceId, NodeId, Timestamp};
 use blixard_proto::state::copy_date;
@@ -13,7 +13,7 @@ use super::{MOVE, Planner, START, host_of};
 
 /// Returns the new standby of each instance that stays protected while its standby `node` is removed.
 pub(super) fn next_standbys(before: &State, after: &State, node: NodeId) -> BTreeMap<InstanceId, NodeId> {
-    let is_guarded = before.level() >= Some(GUARDED_REMOVAL_SINCE) && before.is_alive(node);
+    let is_guarded = before.is_alive(node);
     let protected = before
         .copies_on(node)
         .filter(|id| is_guarded && before.standby_on(id, node).is_some_and(|own| own.copy.is_current()));

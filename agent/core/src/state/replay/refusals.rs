@@ -1,18 +1,16 @@
 //! The sentences that `apply` stores for refusals at feature levels 1 to 6.
-//!
-//! **Never reword anything here.** Released servers store exactly these bytes, and a server that stores others diverges
-//! and stops. For the same reason this module takes prose only from other `legacy` modules. `core/tests/texts` pins
-//! every sentence.
 
-use super::{InstanceList, NodeRef, Refusal};
-use crate::types::{Availability, Exit, NodeName};
+use blixard_model::refusal::{InstanceList, NodeRef, Refusal};
+use blixard_model::types::{Availability, Exit, NodeName};
+
+use super::LegacyText;
 
 const NEW_TOKEN: &str = "make another with `blixard token create`, and put it into cluster.token_file";
 const REPLACE_NODE: &str = "move raft/ in the data directory away, start the agent, and give it the old one's place \
                             with `blixard node replace NAME` on another host: it joins as a new node";
 
-impl Refusal {
-    pub(super) fn legacy_text(&self) -> String {
+impl LegacyText for Refusal {
+    fn legacy_text(&self) -> String {
         match self {
             Self::StaleDecision { decided, committed } => {
                 format!("decided in term {decided}, committed in term {committed}: its leader was deposed")
@@ -250,15 +248,8 @@ impl Refusal {
                 format!("{task} isn't over: end it first with `blixard task cancel {task}`")
             }
             Self::TaskNotTimedOut { task } => format!("{task} may still go on"),
-            // These cannot occur below level 7.
-            Self::TooManyVcpus { .. }
-            | Self::BelowMinAvailable { .. }
-            | Self::ReplicaWarmingUp { .. }
-            | Self::WouldStayDown { .. }
-            | Self::Copy { .. }
-            | Self::Migration { .. }
-            | Self::AntiAffinity { .. }
-            | Self::UpdateGoesBack { .. } => self.code().to_owned(),
+            // Later variants cannot occur below level 7.
+            _ => self.code().to_owned(),
         }
     }
 }

@@ -1,12 +1,11 @@
 //! The sentences that `apply` stores for differences and violations at feature levels 1 to 6.
-//!
-//! **Never reword anything here.** Released servers store exactly these bytes, and a server that stores others diverges
-//! and stops. `core/tests/texts` pins every sentence.
 
-use super::{AdoptionPolicy, Difference, UpdatePolicy, Violation, VmDifference};
+use blixard_model::manifest::{AdoptionPolicy, Difference, UpdatePolicy, Violation, VmDifference};
 
-impl Difference {
-    pub fn legacy_text(&self) -> String {
+use super::LegacyText;
+
+impl LegacyText for Difference {
+    fn legacy_text(&self) -> String {
         let setting = match self {
             Self::KeyAdded(node) => return format!("add the key of {node}"),
             Self::KeyRemoved(node) => return format!("remove the key of {node}"),
@@ -32,19 +31,14 @@ impl Difference {
             Self::KeepTasksSeconds([before, after]) => {
                 &format!("tasks that are over are kept for {before} → {after} s")
             }
-            // These cannot occur below level 7.
-            Self::Scheduling(_) => "scheduling",
-            Self::PrivateNetwork(..)
-            | Self::AntiSpoofing(..)
-            | Self::Service(..)
-            | Self::Firewall(..)
-            | Self::DefaultDeny(..) => "networks",
+            // Later variants cannot occur below level 7.
+            _ => "settings",
         };
         format!("change the cluster: {setting}")
     }
 }
 
-impl VmDifference {
+impl LegacyText for VmDifference {
     fn legacy_text(&self) -> String {
         match self {
             // `apply` compares whole VMs, so it never stores `Runner`.
@@ -65,8 +59,8 @@ impl VmDifference {
     }
 }
 
-impl Violation {
-    pub(crate) fn legacy_text(&self) -> String {
+impl LegacyText for Violation {
+    fn legacy_text(&self) -> String {
         match self {
             Self::ServerCount(servers) => format!(
                 "{servers} servers: it is 1, 3 or 5: an even number survives the loss of no more servers than the odd \
