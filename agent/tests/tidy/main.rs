@@ -6,6 +6,7 @@ mod addresses;
 mod events;
 mod habits;
 mod layers;
+mod levels;
 mod pages;
 mod source;
 mod stored_text;
@@ -28,6 +29,7 @@ const RULES: &[Rule] = &[
     habits::double_borrows,
     layers::upward_imports,
     layers::runner_files,
+    levels::outside_stored_data,
     pages::lost_links,
     pages::long_guides,
     pages::unlisted_pages,
