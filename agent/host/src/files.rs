@@ -1,4 +1,7 @@
 //! File operations that no VM user can redirect, and checks of file systems.
+//!
+//! [`anonymous_file`] does not use `tempfile`, whose unnamed files have the mode 0666, and which creates a named one where
+//! `O_TMPFILE` fails. A hypervisor could open that one in its directory.
 
 pub mod fd_link;
 pub mod fd_passing;
@@ -7,13 +10,12 @@ pub mod probe;
 pub mod resolve;
 pub mod space;
 
-use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
-use blixard_sys::{if_exists, ignore_missing};
+use blixard_sys::if_exists;
 use rustix::fs::{Mode, OFlags, open};
 use serde::{Deserialize, Serialize};
 
@@ -62,16 +64,4 @@ pub fn open_file(path: &Path, flags: OFlags) -> io::Result<fs::File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = fs::File::from(open(path, flags, Mode::RUSR | Mode::WUSR)?);
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
-}
-
-/// Atomically replaces a name that a hypervisor may control with a new file, and follows no symlink.
-///
-/// # Errors
-/// Any file system error.
-pub fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    ignore_missing(fs::remove_file(&temporary))?;
-    open_file(temporary.as_ref(), OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?.write_all(contents)?;
-    fs::rename(&temporary, path)
 }

@@ -53,26 +53,25 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     let request = proto::BackupRequest { freshness: options.freshness().into() };
     let mut pieces = client.backup(request).await.map_err(CliError::Rpc)?.into_inner();
 
-    let unfinished =
-        NewFile::create(with_suffix(file, &format!(".{}.unfinished", std::process::id()))).map_err(failed)?;
-    let mut out = &unfinished.file;
+    let unfinished = NewFile::beside(file).map_err(failed)?;
+    let mut out = unfinished.file();
     while let Some(piece) = pieces.message().await.map_err(CliError::Rpc)? {
         out.write_all(&piece.bytes).map_err(failed)?;
     }
 
     // A write error may surface only at the sync. Sync first, so that the error is not reported as a damaged backup.
-    unfinished.file.sync_all().map_err(failed)?;
+    unfinished.file().sync_all().map_err(failed)?;
     let BackupSummary { head, lacks_saved_files } =
-        recovery::verify(&unfinished.temporary).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
+        recovery::verify(unfinished.temporary_path()).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
 
     // The rest may be all that is left of a cluster, so it is kept, but not under the name of a complete backup.
     if lacks_saved_files {
-        let path = with_suffix(file, &format!(".{}.partial", head.taken_at.0));
+        let path = file.with_added_extension(format!("{}.partial", head.taken_at.0));
         unfinished.persist(&path).map_err(failed)?;
         return Err(CliError::Backup(BackupError::LacksSavedFiles { path }));
     }
 
-    let bytes = unfinished.file.metadata().map_err(failed)?.len();
+    let bytes = unfinished.file().metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
 
     let saved_files = if head.level >= SEALED_FILES_SINCE {
@@ -87,12 +86,6 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
         file.display(),
         head.position.index
     ))
-}
-
-fn with_suffix(file: &Path, suffix: &str) -> PathBuf {
-    let mut name = file.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
 }
 
 pub async fn restore(args: &RestoreArgs) -> CliResult {

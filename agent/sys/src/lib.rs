@@ -2,6 +2,7 @@
 //! running programs, heap trimming, and the text of errors and amounts.
 
 pub mod amounts;
+pub mod atomic_file;
 pub mod background;
 pub mod boot_time;
 pub mod durable;

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use blixard_sys::atomic_file::{self, Readers};
 use blixard_sys::if_exists;
 
 use crate::run_dir::RunDir;
@@ -34,10 +35,7 @@ pub fn update_copy(original: &Path, run_dir: &RunDir) -> io::Result<()> {
 
     fs::create_dir_all(&directory)?;
     fs::set_permissions(&directory, Permissions::from_mode(0o755))?;
-    let next = copy.with_extension("new");
-    fs::write(&next, text)?;
-    fs::set_permissions(&next, Permissions::from_mode(0o644))?;
-    fs::rename(next, copy)
+    atomic_file::replace(&copy, &text, Readers::Everyone)
 }
 
 #[cfg(test)]

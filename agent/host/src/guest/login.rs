@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 
 use blixard_model::types::InstanceId;
+use blixard_sys::atomic_file::{self, Readers};
 
-use crate::files::replace_file;
 use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};
 use crate::runner::{LOGIN_KEY_FILE, Runner};
@@ -39,5 +39,5 @@ pub fn install(work_dir: &Path, public: io::Result<Option<String>>) -> io::Resul
     // Pad with empty lines, which SSH ignores.
     let mut disk = public.into_bytes();
     disk.resize(DISK_BYTES, b'\n');
-    replace_file(&work_dir.join(LOGIN_KEY_FILE), &disk)
+    atomic_file::replace(&work_dir.join(LOGIN_KEY_FILE), &disk, Readers::Owner)
 }

@@ -8,10 +8,11 @@ use std::path::Path;
 
 use blixard_model::command::{MAX_SAVED_BYTES, SavedFiles};
 use blixard_model::types::{Generation, Hash};
+use blixard_sys::atomic_file::{self, Readers};
 use blixard_sys::ignore_missing;
 use rustix::fs::OFlags;
 
-use crate::files::{open_file, replace_file};
+use crate::files::open_file;
 use crate::run_dir::FileError;
 use crate::runner::Runner;
 
@@ -109,7 +110,8 @@ fn read_generation(path: &Path) -> Option<Generation> {
 }
 
 fn write(path: &Path, contents: &[u8]) -> Result<(), FileError> {
-    replace_file(path, contents).map_err(|source| FileError::Write { path: path.to_owned(), source })
+    atomic_file::replace(path, contents, Readers::Owner)
+        .map_err(|source| FileError::Write { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

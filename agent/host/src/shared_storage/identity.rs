@@ -24,8 +24,8 @@ pub fn path(mount_point: &Path) -> PathBuf {
 
 /// Returns the id of the mounted storage. An invalid file counts as an id that no cluster expects.
 fn read(mount_point: &Path) -> io::Result<Hash> {
-    let text = input::read_text(path(mount_point), limits::MESSAGE)?;
-    Ok(text.trim().parse().unwrap_or_else(|_| Hash::of(text.as_bytes())))
+    let file = input::read_file(path(mount_point), limits::MESSAGE)?;
+    Ok(String::from_utf8_lossy(&file).trim().parse().unwrap_or_else(|_| Hash::of(&file)))
 }
 
 /// Returns the id of the mounted storage, after creating it if there is none.
@@ -36,10 +36,10 @@ pub(super) fn read_or_create(mount_point: &Path) -> io::Result<Hash> {
     }
     let id = random_hex(32);
     let target = path(mount_point);
-    let created = NewFile::create(target.with_extension(&id)).and_then(|mut new| {
+    let created = NewFile::beside(&target).and_then(|new| {
         // Some file systems have fixed modes.
-        _ = new.file.set_permissions(Permissions::from_mode(0o644));
-        writeln!(new.file, "{id}")?;
+        _ = new.file().set_permissions(Permissions::from_mode(0o644));
+        writeln!(new.file(), "{id}")?;
         new.persist(&target)
     });
     // Another host may have been faster.

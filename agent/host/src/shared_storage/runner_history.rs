@@ -3,7 +3,7 @@
 //! The agent never touches the storage. It leaves a [`ChosenRunner`] in the run directory, which the launcher applies
 //! before a start, and the monitor while the guest runs. Both leave a copy of the history there for the agent.
 
-use std::fs::{self, DirBuilder};
+use std::fs::DirBuilder;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,6 @@ use super::{ROOT, StorageError};
 use crate::files::open_file;
 use crate::run_dir::{ChosenRunner, RunDir};
 use crate::runner::{Runner, data_directories};
-use crate::volumes::random_hex;
 
 /// It is outside the instance's directory, and so outside the view of its hypervisor.
 const DIRECTORY: &str = ".runners";
@@ -108,11 +107,9 @@ fn write(path: &Path, history: &RunnerHistory) -> io::Result<()> {
     }
 
     // Both hosts of a live migration may be writing, so each has a temporary file of its own.
-    let mut new = NewFile::create(path.with_extension(random_hex(8)))?;
-    new.file.write_all(&serde_json::to_vec(history)?)?;
-    new.file.sync_all()?;
-    fs::rename(&new.temporary, path)?;
-    durable::sync_directory(directory)
+    let new = NewFile::beside(path)?;
+    new.file().write_all(&serde_json::to_vec(history)?)?;
+    new.replace(path)
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use blixard_host::net::exchange::POLL_INTERVAL;
-use blixard_host::run_dir::{self, RunDir};
+use blixard_host::run_dir::RunDir;
+use blixard_sys::atomic_file::{self, Readers};
 
 use super::background::Job;
 use super::steps::Steps;
@@ -118,9 +119,7 @@ fn read_start(path: &str) -> String {
 
 /// Writes a file for dnsmasq, which is not root.
 fn write(folder: &Path, name: &str, text: &str) -> io::Result<()> {
-    let new = folder.join("new");
-    run_dir::write_bytes(&new, text.as_bytes()).map_err(io::Error::other)?;
-    fs::set_permissions(&new, Permissions::from_mode(0o644))?;
+    fs::create_dir_all(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o755))?;
-    fs::rename(new, folder.join(name))
+    atomic_file::replace(&folder.join(name), text.as_bytes(), Readers::Everyone)
 }

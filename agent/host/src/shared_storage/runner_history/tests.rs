@@ -1,3 +1,5 @@
+use std::fs;
+
 use blixard_model::types::BootTime;
 
 use super::*;
