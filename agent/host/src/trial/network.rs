@@ -1,11 +1,12 @@
 //! The network of a copy: its taps on a bridge whose only other member is the sandbox. Nothing is routed.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use blixard_sys::program::run_tool;
+use ipnet::IpNet;
 use rustix::net::{AddressFamily, SocketType, netdevice};
 
 use super::protocol::System;
@@ -118,10 +119,8 @@ impl Addresses {
 
 /// Returns an address next to `ip` that is usable in the same subnet, whatever its size from four addresses on.
 fn neighbour(ip: IpAddr) -> IpAddr {
-    match ip {
-        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() & !3 | if ip.to_bits() & 3 == 1 { 2 } else { 1 }).into(),
-        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !3 | if ip.to_bits() & 3 == 1 { 2 } else { 1 }).into(),
-    }
+    let four = IpNet::new_assert(ip, IpNet::from(ip).max_prefix_len() - 2);
+    four.hosts().find(|other| *other != ip && *other != four.network()).expect("two of the four are usable")
 }
 
 fn run_ip(commands: &[String]) -> io::Result<()> {

@@ -1,9 +1,13 @@
 //! What firewall rules consist of: prefixes, peers and ports.
+//!
+//! `ipnet` computes with a prefix, but does not parse it. It rejects a single address and a length such as `/024`, which stored
+//! rules may have.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Interval, InvalidValue, VmName, excerpt, text_newtype};
@@ -17,19 +21,10 @@ pub struct Prefix {
 }
 
 impl Prefix {
-    /// Returns the prefix of this length that contains `ip`.
+    /// Returns the prefix of this length that contains `ip`. If `ip` has fewer bits, it contains nothing else.
     pub fn around(ip: IpAddr, length: u8) -> Self {
-        let addresses = match ip {
-            IpAddr::V4(ip) => {
-                let rest = Ipv4Addr::from_bits(u32::MAX.checked_shr(length.into()).unwrap_or(0));
-                Interval((ip & !rest).into(), (ip | rest).into())
-            }
-            IpAddr::V6(ip) => {
-                let rest = Ipv6Addr::from_bits(u128::MAX.checked_shr(length.into()).unwrap_or(0));
-                Interval((ip & !rest).into(), (ip | rest).into())
-            }
-        };
-        Self { addresses, length }
+        let network = IpNet::new(ip, length).unwrap_or(ip.into());
+        Self { addresses: Interval(network.network(), network.broadcast()), length }
     }
 
     pub const fn length(self) -> u8 {

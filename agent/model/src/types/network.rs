@@ -1,10 +1,13 @@
 //! The name and the subnet of a private network, and the key of a host's tunnel.
+//!
+//! `ipnet` computes with a subnet, but does not parse it: stored text may have a prefix such as `/024`, which it rejects.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use data_encoding::BASE64;
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use super::{AddressRange, Interval, InvalidValue, excerpt, label, text_newtype};
@@ -75,26 +78,23 @@ impl HostSlot {
 /// The IPv4 subnet of a private network. It starts with the gateway and the instances, and ends with the hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Subnet {
-    base: u32,
-    prefix: u8,
-}
+pub struct Subnet(Ipv4Net);
 
 impl Subnet {
     pub const fn prefix(self) -> u8 {
-        self.prefix
+        self.0.prefix_len()
     }
 
-    pub const fn netmask(self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(u32::MAX << (32 - self.prefix))
+    pub fn netmask(self) -> Ipv4Addr {
+        self.0.netmask()
     }
 
     pub const fn gateway(self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.base + 1)
+        Ipv4Addr::from_bits(self.0.addr().to_bits() + 1)
     }
 
-    pub const fn broadcast(self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.base | !self.netmask().to_bits())
+    pub fn broadcast(self) -> Ipv4Addr {
+        self.0.broadcast()
     }
 
     pub fn host(self, slot: HostSlot) -> Ipv4Addr {
@@ -108,28 +108,28 @@ impl Subnet {
     }
 
     pub fn instances(self) -> AddressRange {
-        let first = Ipv4Addr::from_bits(self.base + 2).into();
-        AddressRange { first, last: self.host(HostSlot(HostSlot::COUNT)).into(), prefix: self.prefix }
+        let first = Ipv4Addr::from_bits(self.gateway().to_bits() + 1).into();
+        AddressRange { first, last: self.host(HostSlot(HostSlot::COUNT)).into(), prefix: self.prefix() }
     }
 
     /// Returns the VXLAN network identifier. Subnets that do not overlap have different ones.
     pub const fn vni(self) -> u32 {
-        self.base >> 8
+        self.0.addr().to_bits() >> 8
     }
 
     pub fn contains(self, ip: IpAddr) -> bool {
-        matches!(ip, IpAddr::V4(ip) if self.overlaps(ip, 32))
+        matches!(ip, IpAddr::V4(ip) if self.0.contains(&ip))
     }
 
     /// Returns whether this has an address in common with the subnet of `ip`.
     pub fn overlaps(self, ip: Ipv4Addr, prefix: u8) -> bool {
-        (self.base ^ ip.to_bits()).leading_zeros() >= self.prefix.min(prefix).into()
+        Ipv4Net::new_assert(ip, self.prefix().min(prefix)).contains(&self.0)
     }
 }
 
 impl From<Subnet> for Interval<IpAddr> {
     fn from(subnet: Subnet) -> Self {
-        Self(Ipv4Addr::from_bits(subnet.base).into(), subnet.broadcast().into())
+        Self(subnet.0.network().into(), subnet.broadcast().into())
     }
 }
 
@@ -140,7 +140,7 @@ impl FromStr for Subnet {
             let (base, prefix) = text.split_once('/')?;
             let base = base.parse().ok().filter(Ipv4Addr::is_private)?;
             let prefix = prefix.parse().ok().filter(|prefix| (16..=24).contains(prefix))?;
-            Some(Self { base: base.to_bits(), prefix }).filter(|subnet| base & subnet.netmask() == base)
+            Ipv4Net::new(base, prefix).ok().filter(|subnet| subnet.network() == base).map(Self)
         };
         parsed().ok_or_else(|| InvalidValue::Subnet { text: excerpt(text) })
     }
@@ -148,7 +148,7 @@ impl FromStr for Subnet {
 
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", Ipv4Addr::from_bits(self.base), self.prefix)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -188,6 +188,21 @@ mod tests {
             let subnet: Subnet = subnet.parse().unwrap();
             let [lowest, highest] = [HostSlot::COUNT - 1, 0].map(|slot| subnet.host(HostSlot(slot)));
             assert_eq!(format!("{} {} {lowest} {highest}", subnet.gateway(), subnet.instances()), expected);
+        }
+    }
+
+    #[test]
+    fn a_subnet_overlaps_those_inside_it_and_around_it() {
+        let subnet: Subnet = "10.80.2.0/023".parse().unwrap();
+        assert_eq!(subnet.to_string(), "10.80.2.0/23");
+        for (ip, prefix, overlaps) in [
+            ([10, 80, 3, 255], 32, true),
+            ([10, 80, 4, 0], 32, false),
+            ([10, 80, 1, 7], 23, false),
+            ([10, 80, 1, 7], 22, true),
+            ([192, 0, 2, 1], 0, true),
+        ] {
+            assert_eq!(subnet.overlaps(ip.into(), prefix), overlaps, "{ip:?}/{prefix}");
         }
     }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt, text_newtype};
@@ -38,19 +39,17 @@ impl AddressRange {
 
     /// Returns whether `ip` is the network's own address, which in IPv6 is the subnet-router anycast address.
     pub fn is_network(&self, ip: &IpAddr) -> bool {
-        self.host_mask(ip).is_some_and(|mask| number(*ip) == number(self.first) & !mask)
+        self.network_with_special_addresses().is_some_and(|network| network.network() == *ip)
     }
 
     /// Returns whether `ip` is the network's IPv4 broadcast address.
     pub fn is_broadcast(&self, ip: &IpAddr) -> bool {
-        ip.is_ipv4() && self.host_mask(ip).is_some_and(|mask| number(*ip) == number(self.first) | mask)
+        ip.is_ipv4() && self.network_with_special_addresses().is_some_and(|network| network.broadcast() == *ip)
     }
 
-    /// Returns the host bits if `ip` is of this range's family and the network has special addresses. Networks of one
-    /// or two addresses have none (RFC 3021, RFC 6164).
-    fn host_mask(&self, ip: &IpAddr) -> Option<u128> {
-        let bits = if ip.is_ipv4() { 32_u8 } else { 128 }.saturating_sub(self.prefix);
-        (self.first.is_ipv4() == ip.is_ipv4() && bits > 1).then(|| u128::MAX >> (128 - bits))
+    /// Networks of one or two addresses have no special ones (RFC 3021, RFC 6164).
+    fn network_with_special_addresses(&self) -> Option<IpNet> {
+        IpNet::new(self.first, self.prefix).ok().filter(|network| network.max_prefix_len() - self.prefix > 1)
     }
 }
 
@@ -68,15 +67,8 @@ impl FromStr for AddressRange {
             let (addresses, prefix) = text.split_once('/')?;
             let (first, last) = addresses.split_once('-')?;
             let range = Self { first: first.parse().ok()?, last: last.parse().ok()?, prefix: prefix.parse().ok()? };
-            let bits = if range.first.is_ipv4() { 32 } else { 128 };
-            let is_one = range.first.is_ipv4() == range.last.is_ipv4() && range.first <= range.last;
-            if !is_one || range.prefix == 0 || range.prefix > bits {
-                return None;
-            }
-            // Both ends must be in the same network.
-            let host = u32::from(bits - range.prefix);
-            let network = |ip| number(ip).checked_shr(host).unwrap_or(0);
-            (network(range.first) == network(range.last)).then_some(range)
+            let network = IpNet::new(range.first, range.prefix).ok()?;
+            (range.prefix > 0 && range.first <= range.last && network.contains(&range.last)).then_some(range)
         };
         parsed().ok_or_else(|| InvalidValue::Range { text: excerpt(text) })
     }
