@@ -15,6 +15,7 @@ use std::{fs, io};
 use blixard_host::net::link;
 use blixard_model::network::Directory;
 use blixard_model::types::NetworkName;
+use if_addrs::Interface;
 use links::Links;
 use listeners::Listeners;
 use routing_rules::RoutingRule;
@@ -50,8 +51,9 @@ impl Facts {
     /// Omits the facts that are costly, unless `directory` needs them.
     pub(super) fn read(directory: &Directory, options: &Options) -> io::Result<Self> {
         let links = Links::read()?;
-        let link_local_addresses = link::link_local_addresses_of_bridges();
-        let assigned = if_addrs::get_if_addrs()?.into_iter().filter(|link| !link.is_loopback()).map(|link| link.ip());
+        let assigned = if_addrs::get_if_addrs()?;
+        let link_local =
+            assigned.iter().filter(|own| own.ip().is_ipv6() && own.is_link_local() && link::is_bridge(&own.name));
         let credentials = options.provider_credentials.iter();
         Ok(Self {
             missing_credentials: credentials
@@ -60,8 +62,8 @@ impl Facts {
                 .collect(),
             listeners: listeners::read(&directory.services, &links)?,
             routing_rules: routing_rules::read(),
-            own_addresses: assigned.chain(link_local_addresses.iter().copied()).collect(),
-            link_local_addresses,
+            own_addresses: assigned.iter().filter(|own| !own.is_loopback()).map(Interface::ip).collect(),
+            link_local_addresses: link_local.map(Interface::ip).collect(),
             is_forwarding_off: is_off("ip_forward"),
             filters_forwarding: Path::new(FORWARDING_MARKER).exists(),
             has_tunnel: options.tunnel_port.is_some(),

@@ -1,6 +1,9 @@
 //! Reads the attributes of network interfaces from the kernel, and converts their addresses.
+//!
+//! The attributes come from sysfs, which has one value per file, and not from a netlink library. The agent reads them too, and
+//! its sandbox forbids netlink.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::str::FromStr;
 use std::{fs, io};
@@ -53,16 +56,6 @@ pub fn addresses() -> io::Result<Vec<(String, Ipv4Addr, u8)>> {
             |link| if let IfAddr::V4(own) = link.addr { Some((link.name, own.ip, own.prefixlen)) } else { None },
         )
         .collect())
-}
-
-pub fn link_local_addresses_of_bridges() -> Vec<IpAddr> {
-    // The file is missing without IPv6. Each line begins with an address, and ends with its link.
-    let listing = fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    let own = listing.lines().filter(|line| line.starts_with("fe80")).filter_map(|line| {
-        attribute::<String>(line.rsplit(' ').next()?, "bridge/bridge_id")?;
-        Some(Ipv6Addr::from_bits(u128::from_str_radix(line.split(' ').next()?, 16).ok()?).into())
-    });
-    own.collect()
 }
 
 /// Returns the EUI-64 link-local address for a MAC address (RFC 4291, appendix A).

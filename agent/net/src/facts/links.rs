@@ -7,12 +7,11 @@ use std::net::Ipv4Addr;
 use blixard_host::files::names_in;
 use blixard_host::net::link::{self, FLOATING_LABEL, GROUP, calls_netfilter};
 use blixard_host::net::tap::SYS_CLASS_NET;
+use ipnet::Ipv4Net;
 
 use super::routes::{self, Route};
 
 pub const TUNNEL: &str = "blixard0";
-/// `ARPHRD_ETHER`.
-const ETHERNET: u16 = 1;
 
 #[derive(Default)]
 pub struct Links {
@@ -58,7 +57,9 @@ impl Link {
             mtu: link::attribute(name, "mtu")?,
             mac: link::attribute(name, "address"),
             master: link::attribute(name, "master/ifindex"),
-            reaches_lan: group != GROUP && link::attribute(name, "type") == Some(ETHERNET) && link::is_connected(name),
+            reaches_lan: group != GROUP
+                && link::attribute(name, "type") == Some(libc::ARPHRD_ETHER)
+                && link::is_connected(name),
             calls_netfilter: link::is_bridge(name)
                 && calls_netfilter("/sys/class".as_ref(), "/proc/sys/net".as_ref(), name, "iptables"),
         })
@@ -111,14 +112,14 @@ impl Links {
 
     /// Returns the links of the default routes, the preferred one first.
     pub fn uplinks(&self) -> impl Iterator<Item = &str> {
-        self.routes.iter().filter(|route| route.mask.is_unspecified()).map(|route| route.link.as_str())
+        self.routes.iter().filter(|route| route.is_default()).map(|route| route.link.as_str())
     }
 
     /// Returns the links in whose subnet `ip` is an ordinary address.
     pub fn leading_to(&self, ip: Ipv4Addr) -> impl Iterator<Item = &str> {
         let within = self.own_addresses().filter(move |own| {
-            let last = u32::MAX.checked_shr(own.prefix.into()).unwrap_or(0);
-            own.ip.to_bits() ^ ip.to_bits() <= last && (1..last).contains(&(ip.to_bits() & last))
+            let subnet = Ipv4Net::new_assert(own.ip, own.prefix);
+            subnet.network() < ip && ip < subnet.broadcast()
         });
         within.map(|own| own.link.as_str())
     }

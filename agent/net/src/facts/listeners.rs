@@ -1,16 +1,18 @@
 //! The addresses and ports on which the host's own programs listen.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
-use std::{fs, io};
 
 use blixard_model::manifest::{Protocol, PublishedPort};
 use blixard_model::service::ServiceDirectory;
+use netlink_packet_core::DefaultMessage;
+use procfs::{ProcResult, net};
 use rustix::net::netlink::SOCK_DIAG;
 
 use super::links::Links;
-use super::netlink;
+use super::{ephemeral_ports, netlink};
 
 /// The host's addresses on which each port has a listener. The unspecified address stands for all.
 pub type Listeners = BTreeMap<(Protocol, u16), BTreeSet<Ipv4Addr>>;
@@ -22,14 +24,18 @@ const LISTENING_STATES: u32 = (1 << 10) | (1 << 7);
 const DIAG_MESSAGE_BYTES: usize = 72;
 const INET_DIAG_SKV6ONLY: u16 = 11;
 
-#[derive(PartialEq, Eq, Debug)]
 struct Socket {
     ip: IpAddr,
     port: u16,
-    inode: u32,
+    inode: u64,
 }
 
 impl Socket {
+    /// Returns `None` for a socket with a peer.
+    fn listening(local: SocketAddr, remote: SocketAddr, inode: u64) -> Option<Self> {
+        (remote.port() == 0).then_some(Self { ip: local.ip(), port: local.port(), inode })
+    }
+
     /// Returns whether the socket takes its port from `published`.
     ///
     /// A UDP client looks like a listener, but needs no exception: its replies belong to a tracked flow. So within a
@@ -51,7 +57,7 @@ pub(super) fn read(services: &ServiceDirectory, links: &Links) -> io::Result<Lis
         if on_hosts.is_empty() {
             continue;
         }
-        let ephemeral = ephemeral_ports();
+        let ephemeral = ephemeral_ports()?;
         let is_wanted = |socket: &Socket| on_hosts.iter().any(|port| socket.takes(port, &ephemeral));
         for (ip, port) in ipv4_listeners(protocol, is_wanted)? {
             if ip.is_unspecified() || links.owns(ip) {
@@ -62,17 +68,9 @@ pub(super) fn read(services: &ServiceDirectory, links: &Links) -> io::Result<Lis
     Ok(listeners)
 }
 
-/// Returns the ports that the kernel gives to clients.
-fn ephemeral_ports() -> RangeInclusive<u16> {
-    let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let mut bounds = text.split_whitespace().filter_map(|bound| bound.parse().ok());
-    bounds.next().unwrap_or(32_768)..=bounds.next().unwrap_or(60_999)
-}
-
 fn ipv4_listeners(protocol: Protocol, is_wanted: impl Fn(&Socket) -> bool) -> io::Result<Vec<(Ipv4Addr, u16)>> {
-    let ipv6 = fs::read_to_string(format!("/proc/net/{protocol}6")).unwrap_or_default();
-    let table = fs::read_to_string(format!("/proc/net/{protocol}"))? + &ipv6;
-    let mut sockets: Vec<_> = table.lines().filter_map(parse).filter(is_wanted).collect();
+    let mut sockets = listening_sockets(protocol).map_err(io::Error::other)?;
+    sockets.retain(is_wanted);
     if sockets.iter().any(|socket| socket.ip == Ipv6Addr::UNSPECIFIED) {
         // Without sock_diag, such a listener may serve IPv4, so it keeps its port.
         let ipv6_only = ipv6_only_inodes(protocol).unwrap_or_default();
@@ -85,24 +83,22 @@ fn ipv4_listeners(protocol: Protocol, is_wanted: impl Fn(&Socket) -> bool) -> io
     Ok(reached.collect())
 }
 
-/// Parses a socket without a peer in `/proc/net/tcp` or its like.
-fn parse(line: &str) -> Option<Socket> {
-    let fields: Vec<_> = line.split_whitespace().collect();
-    let (address, port) = fields.get(1)?.split_once(':')?;
-    fields.get(2)?.strip_suffix(":0000")?;
-    let mut bytes = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 16]>::try_from(bytes) {
-        Ok(ipv6) => ipv6.into(),
-        Err(bytes) => <[u8; 4]>::try_from(bytes).ok()?.into(),
-    };
-    Some(Socket { ip, port: u16::from_str_radix(port, 16).ok()?, inode: fields.get(9)?.parse().ok()? })
+/// A kernel without IPv6 has no tables for it.
+fn listening_sockets(protocol: Protocol) -> ProcResult<Vec<Socket>> {
+    Ok(match protocol {
+        Protocol::Tcp => {
+            let all = net::tcp()?.into_iter().chain(net::tcp6().unwrap_or_default());
+            all.filter_map(|one| Socket::listening(one.local_address, one.remote_address, one.inode)).collect()
+        }
+        Protocol::Udp => {
+            let all = net::udp()?.into_iter().chain(net::udp6().unwrap_or_default());
+            all.filter_map(|one| Socket::listening(one.local_address, one.remote_address, one.inode)).collect()
+        }
+    })
 }
 
 /// Returns the inodes of the listeners with the option `IPV6_V6ONLY`; see `sock_diag(7)`.
-fn ipv6_only_inodes(protocol: Protocol) -> io::Result<BTreeSet<u32>> {
+fn ipv6_only_inodes(protocol: Protocol) -> io::Result<BTreeSet<u64>> {
     const AF_INET6: u8 = 10;
     const ANY_SOCKET: [u8; 48] = [0; 48];
     let number = match protocol {
@@ -110,18 +106,18 @@ fn ipv6_only_inodes(protocol: Protocol) -> io::Result<BTreeSet<u32>> {
         Protocol::Udp => 17,
     };
     let request = [&[AF_INET6, number, 0, 0][..], &LISTENING_STATES.to_ne_bytes(), &ANY_SOCKET].concat();
-    let messages = netlink::dump(Some(SOCK_DIAG), SOCK_DIAG_BY_FAMILY, &request)?;
+    let messages = netlink::dump(Some(SOCK_DIAG), DefaultMessage::new(SOCK_DIAG_BY_FAMILY, request))?;
     let inodes = messages.iter().filter_map(|message| {
-        let (socket, attributes) = message.split_at_checked(DIAG_MESSAGE_BYTES)?;
-        netlink::attributes(attributes).find(|(kind, value)| *kind == INET_DIAG_SKV6ONLY && **value == [1])?;
-        netlink::u32_at(socket, DIAG_MESSAGE_BYTES - 4)
+        let (socket, mut attributes) = netlink::split::<DIAG_MESSAGE_BYTES>(message)?;
+        attributes.find(|attribute| attribute.kind() == INET_DIAG_SKV6ONLY && attribute.value() == [1])?;
+        Some(u64::from(u32::from_ne_bytes(*socket.last_chunk()?)))
     });
     Ok(inodes.collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddrV6;
+    use std::net::{SocketAddrV6, TcpListener, TcpStream};
 
     use socket2::{Domain, Type};
 
@@ -129,11 +125,12 @@ mod tests {
 
     #[test]
     fn only_sockets_without_a_peer_are_listeners() {
-        let table = "sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt uid timeout inode
-            0: 0101A8C0:1CFC 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 4711 1
-            1: 0101A8C0:1F90 0201A8C0:C001 01 00000000:00000000 00:00000000 00000000 0 0 4712 1";
-        let found: Vec<_> = table.lines().filter_map(parse).collect();
-        assert_eq!(found, [Socket { ip: [192, 168, 1, 1].into(), port: 7420, inode: 4711 }]);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = listener.local_addr().unwrap();
+        let _client = TcpStream::connect(address).unwrap();
+        let _accepted = listener.accept().unwrap();
+        let found = ipv4_listeners(Protocol::Tcp, |socket| SocketAddr::new(socket.ip, socket.port) == address);
+        assert_eq!(found.unwrap(), [(Ipv4Addr::LOCALHOST, address.port())]);
     }
 
     #[test]

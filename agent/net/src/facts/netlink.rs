@@ -1,62 +1,71 @@
 //! Dumps of kernel tables over netlink, for the facts that `/proc` lacks.
+//!
+//! `netlink-packet-core` encodes and splits the messages and their attributes. The callers read the one struct at the start of
+//! a message themselves: the libraries for those have thousands of lines and a macro crate, which every host would compile.
 
 use std::io;
 
+use netlink_packet_core::{
+    DefaultMessage, Emitable as _, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NlasIterator,
+};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 
-/// The size of `struct nlmsghdr`.
-const HEADER_BYTES: usize = 16;
-/// `NLM_F_REQUEST | NLM_F_DUMP`.
-const DUMP: u16 = 0x301;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
 /// The kernel sends no larger part of a dump.
 const DATAGRAM_BYTES: usize = 32 << 10;
-/// Messages and attributes begin at multiples of this.
+/// Messages begin at multiples of this.
 const ALIGNMENT: usize = 4;
 
-/// Returns the payload of each message in the response to a request of the type `kind`.
-pub fn dump(protocol: Option<Protocol>, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+/// Returns the messages in the response to `request`.
+pub fn dump(protocol: Option<Protocol>, request: DefaultMessage) -> io::Result<Vec<DefaultMessage>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-    let length = u32::try_from(HEADER_BYTES + request.len()).expect("requests are short");
-    let message = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &DUMP.to_ne_bytes(), &[0; 8], request].concat();
-    send(&socket, &message, SendFlags::empty())?;
+    let header = NetlinkHeader::new(NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
+    let mut encoded = Vec::new();
+    NetlinkMessage::new(header, request.into()).emit(&mut encoded).map_err(io::Error::other)?;
+    send(&socket, &encoded, SendFlags::empty())?;
 
-    let mut payloads = Vec::new();
+    let mut messages = Vec::new();
     let mut datagram = vec![0; DATAGRAM_BYTES];
     loop {
         // The kernel queues each part during the call before, so there is never a reason to wait.
         let (received, _) = recv(&socket, &mut datagram[..], RecvFlags::DONTWAIT)?;
 
         let mut rest = &datagram[..received];
-        while let Some(length) = u32_at(rest, 0) {
-            let payload = rest.get(HEADER_BYTES..length as usize).ok_or(io::ErrorKind::InvalidData)?;
-            match u16_at(rest, 4) {
-                Some(NLMSG_DONE | NLMSG_ERROR) => {
-                    let errno = u32_at(payload, 0).unwrap_or(0).cast_signed().wrapping_neg();
-                    return if errno == 0 { Ok(payloads) } else { Err(io::Error::from_raw_os_error(errno)) };
-                }
-                _ => payloads.push(payload.to_vec()),
+        while !rest.is_empty() {
+            let message = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
+            rest = rest.get((message.header.length as usize).next_multiple_of(ALIGNMENT)..).unwrap_or_default();
+            match message.payload {
+                NetlinkPayload::InnerMessage(message) => messages.push(message),
+                NetlinkPayload::Error(error) => return Err(error.to_io()),
+                NetlinkPayload::Done(done) => match done.code {
+                    None | Some(0) => return Ok(messages),
+                    Some(code) => return Err(io::Error::from_raw_os_error(code.wrapping_neg())),
+                },
+                _ => {}
             }
-            rest = rest.get((length as usize).next_multiple_of(ALIGNMENT)..).unwrap_or_default();
         }
     }
 }
 
-/// Returns the type and the value of each attribute in `bytes`.
-pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let length = usize::from(u16_at(bytes, 0)?);
-        let attribute = (u16_at(bytes, 2)?, bytes.get(4..length)?);
-        bytes = bytes.get(length.next_multiple_of(ALIGNMENT)..).unwrap_or_default();
-        Some(attribute)
-    })
+/// Splits a message into the struct of `N` bytes at its start, and its attributes.
+pub fn split<const N: usize>(message: &DefaultMessage) -> Option<(&[u8; N], NlasIterator<'_>)> {
+    let (header, attributes) = message.payload().split_first_chunk()?;
+    Some((header, NlasIterator::new(attributes).ok()?))
 }
 
-pub fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
+    #[test]
+    fn a_dump_has_the_loopback_link_and_a_refused_one_is_an_error() {
+        /// The size of `struct ifinfomsg`.
+        const LINK_BYTES: usize = 16;
+        let links = dump(None, DefaultMessage::new(libc::RTM_GETLINK, vec![0; LINK_BYTES])).unwrap();
+        let mut attributes = links.iter().flat_map(|link| split::<LINK_BYTES>(link).unwrap().1);
+        assert!(attributes.any(|attribute| attribute.kind() == libc::IFLA_IFNAME && attribute.value() == b"lo\0"));
+
+        let refused = dump(None, DefaultMessage::new(u16::MAX, vec![0; LINK_BYTES])).unwrap_err();
+        assert_eq!(refused.raw_os_error(), Some(libc::EOPNOTSUPP));
+    }
 }

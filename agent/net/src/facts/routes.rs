@@ -1,9 +1,14 @@
 //! The main IPv4 routing table.
+//!
+//! It is read from `/proc`, because the agent needs it too, and its sandbox forbids netlink.
 
 use std::net::Ipv4Addr;
 
 use blixard_host::net::link::is_private;
+use blixard_host::net::proc_table;
 use blixard_model::types::Subnet;
+use ipnet::Ipv4Net;
+use procfs::net::{RouteEntries, RouteEntry};
 
 use super::links::has_private_name;
 
@@ -11,32 +16,34 @@ pub struct Route {
     pub link: String,
     /// Whether that link belongs to a private network.
     pub is_private: bool,
-    pub destination: Ipv4Addr,
-    pub mask: Ipv4Addr,
+    pub destination: Ipv4Net,
     pub gateway: Option<Ipv4Addr>,
 }
 
-pub fn read() -> Vec<Route> {
-    std::fs::read_to_string("/proc/net/route").unwrap_or_default().lines().filter_map(parse).collect()
+impl Route {
+    fn new(entry: RouteEntry) -> Option<Self> {
+        Some(Self {
+            is_private: has_private_name(&entry.iface) && is_private(&entry.iface),
+            destination: Ipv4Net::with_netmask(entry.destination, entry.mask).ok()?,
+            gateway: Some(entry.gateway).filter(|ip| !ip.is_unspecified()),
+            link: entry.iface,
+        })
+    }
+
+    pub fn is_default(&self) -> bool {
+        self.destination.prefix_len() == 0
+    }
 }
 
-fn parse(line: &str) -> Option<Route> {
-    let fields: Vec<_> = line.split_whitespace().collect();
-    let address =
-        |column: usize| Some(Ipv4Addr::from(u32::from_str_radix(fields.get(column)?, 16).ok()?.to_ne_bytes()));
-    Some(Route {
-        destination: address(1)?,
-        mask: address(7)?,
-        gateway: address(2).filter(|ip| !ip.is_unspecified()),
-        link: fields[0].to_owned(),
-        is_private: has_private_name(fields[0]) && is_private(fields[0]),
-    })
+pub fn read() -> Vec<Route> {
+    let rows = proc_table::read::<RouteEntries>("/proc/net/route");
+    rows.into_iter().flat_map(|row| row.0).filter_map(Route::new).collect()
 }
 
 /// Describes a route whose gateway or destination is in `subnet`. A host with a /32 address has its gateway in no subnet.
 pub fn overlap(routes: &[Route], subnet: Subnet) -> Option<String> {
     routes.iter().filter(|route| !route.is_private).find_map(|route| {
-        let destination = (route.mask >= subnet.netmask()).then_some(route.destination);
+        let destination = (route.destination.prefix_len() >= subnet.prefix()).then_some(route.destination.addr());
         let used = route.gateway.into_iter().chain(destination).find(|ip| subnet.overlaps(*ip, 32))?;
         Some(format!("{used} in a route on {}", route.link))
     })

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::netlink::{self, u32_at};
+use ipnet::Ipv4Net;
+use netlink_packet_core::{DefaultMessage, parse_u32};
 
-const RTM_GETRULE: u16 = 34;
+use super::netlink;
+
 /// `struct fib_rule_hdr` for `AF_INET`.
 const REQUEST: [u8; 12] = [2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 const FR_ACT_TO_TBL: u8 = 1;
@@ -31,24 +33,25 @@ pub struct RoutingRule {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Selector {
-    Source { ip: Ipv4Addr, prefix: u8 },
+    Source(Ipv4Net),
     Mark(u32),
 }
 
 /// Returns the rules in the kernel's order. A kernel without policy routing has none.
 pub(super) fn read() -> Vec<RoutingRule> {
-    netlink::dump(None, RTM_GETRULE, &REQUEST).unwrap_or_default().iter().filter_map(|rule| parse(rule)).collect()
+    let request = DefaultMessage::new(libc::RTM_GETRULE, REQUEST.into());
+    netlink::dump(None, request).unwrap_or_default().iter().filter_map(parse).collect()
 }
 
 /// Returns `None` for a rule with a condition or an action that [`RoutingRule`] cannot express.
-fn parse(message: &[u8]) -> Option<RoutingRule> {
-    let (header, attributes) = message.split_first_chunk::<12>()?;
-    let [_, destination_prefix, prefix, tos, _, _, _, action, ..] = *header;
-    let mut attributes: BTreeMap<_, _> = netlink::attributes(attributes).collect();
-    let mut take = |kind: u16| u32_at(attributes.remove(&kind)?, 0);
+fn parse(message: &DefaultMessage) -> Option<RoutingRule> {
+    let (header, attributes) = netlink::split::<{ REQUEST.len() }>(message)?;
+    let [_family, destination_prefix, prefix, tos, _table, _, _, action, flags @ ..] = *header;
+    let mut attributes: BTreeMap<_, _> = attributes.map(|attribute| (attribute.kind(), attribute.value())).collect();
+    let mut take = |kind: u16| parse_u32(attributes.remove(&kind)?).ok();
 
     let selector = match (take(FRA_SRC), take(FRA_FWMARK), take(FRA_FWMASK)) {
-        (Some(source), None, None) => Selector::Source { ip: source.to_ne_bytes().into(), prefix },
+        (Some(source), None, None) => Selector::Source(Ipv4Net::new(source.to_ne_bytes().into(), prefix).ok()?),
         (None, Some(mark), Some(u32::MAX)) => Selector::Mark(mark),
         _ => return None,
     };
@@ -64,6 +67,6 @@ fn parse(message: &[u8]) -> Option<RoutingRule> {
 
     // `iif lo` selects what the host itself sends.
     attributes.retain(|kind, value| !matches!((*kind, *value), (FRA_PROTOCOL, _) | (FRA_IIFNAME, b"lo\0")));
-    let is_plain = attributes.is_empty() && tos == 0 && u32_at(header, 8)? & FIB_RULE_INVERT == 0;
+    let is_plain = attributes.is_empty() && tos == 0 && u32::from_ne_bytes(flags) & FIB_RULE_INVERT == 0;
     (is_plain && action == FR_ACT_TO_TBL).then_some(RoutingRule { priority, selector, lookup })
 }

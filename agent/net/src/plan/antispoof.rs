@@ -150,7 +150,7 @@ fn add_sets(table: &mut Ruleset, directory: &Directory, facts: &Facts, ports: &[
 fn reserved_addresses(directory: &Directory, facts: &Facts, ports: &[Port], hosts: &BTreeSet<IpAddr>) -> AddressSet {
     // The manifest names a LAN's gateway only if anti-spoofing is enabled. This host's own gateways are added, so that
     // a VM that acts as one is reported before the operator enables it.
-    let default_routes = facts.links.routes.iter().filter(|route| route.mask.is_unspecified());
+    let default_routes = facts.links.routes.iter().filter(|route| route.is_default());
     let own_gateways = default_routes.filter_map(|route| route.gateway).map(IpAddr::V4);
     let gateways = directory.anti_spoofing.values().flatten().copied().chain(own_gateways);
 

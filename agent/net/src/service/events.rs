@@ -15,12 +15,10 @@ use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType};
 
 use crate::plan::ruleset::Table;
 
-/// `RTMGRP_LINK`, `RTMGRP_IPV4_RULE`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of `linux/rtnetlink.h`.
-const LINKS: u32 = 0x1;
-const ROUTING_RULES: u32 = 0x80;
-const ADDRESSES: u32 = 0x10 | 0x100;
-/// The bit of `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`.
-const NFTABLES: u32 = 1 << (7 - 1);
+const LINKS: u32 = libc::RTMGRP_LINK.cast_unsigned();
+const ROUTING_RULES: u32 = libc::RTMGRP_IPV4_RULE.cast_unsigned();
+const ADDRESSES: u32 = (libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR).cast_unsigned();
+const NFTABLES: u32 = 1 << (libc::NFNLGRP_NFTABLES - 1);
 const DATAGRAM_BYTES: usize = 16 << 10;
 
 pub struct Events {

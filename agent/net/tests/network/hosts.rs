@@ -15,6 +15,7 @@ use blixard_net::facts::routing_rules::{RoutingRule, Selector};
 use blixard_net::plan::services::Silent;
 use blixard_net::plan::services::leaving::Progress;
 use blixard_net::plan::{Plan, TapPlan};
+use ipnet::Ipv4Net;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -43,8 +44,7 @@ impl Host {
         host.facts.links.routes.push(Route {
             link: "br0".to_owned(),
             is_private: false,
-            destination: Ipv4Addr::UNSPECIFIED,
-            mask: Ipv4Addr::UNSPECIFIED,
+            destination: Ipv4Net::default(),
             gateway: Some([192, 168, 1, 253].into()),
         });
         host
@@ -60,13 +60,11 @@ impl Host {
 
     pub fn add_link(&mut self, name: &str, link: Link, addresses: &[&str]) {
         let links = &mut self.facts.links;
-        for (ip, prefix) in addresses.iter().map(|address| address.split_once('/').unwrap()) {
-            let ip = ip.parse().unwrap();
-            let prefix = prefix.parse().unwrap();
-            let mask = Ipv4Addr::from_bits(u32::MAX << (32 - prefix));
+        for address in addresses {
+            let address: Ipv4Net = address.parse().unwrap();
             let is_private = link.group == GROUP;
-            links.addresses.push(Address { link: name.to_owned(), ip, prefix });
-            links.routes.push(Route { link: name.to_owned(), is_private, destination: ip & mask, mask, gateway: None });
+            links.addresses.push(Address { link: name.to_owned(), ip: address.addr(), prefix: address.prefix_len() });
+            links.routes.push(Route { link: name.to_owned(), is_private, destination: address.trunc(), gateway: None });
         }
         links.by_name.insert(name.to_owned(), link);
     }
@@ -147,7 +145,7 @@ pub fn private() -> Host {
     let second = Ipv4Addr::new(192, 168, 5, 1);
     host.add_link("br1", Link { index: 16, reaches_lan: true, ..Link::default() }, &["192.168.5.1/24"]);
     host.facts.listeners.insert((Protocol::Tcp, 8443), [second].into());
-    let selector = Selector::Source { ip: second, prefix: 32 };
+    let selector = Selector::Source(second.into());
     host.facts.routing_rules.push(RoutingRule { priority: 100, selector, lookup: "table 5".to_owned() });
     host.add_guest(21, "app", "front", Some("10.80.0.2/24"));
     host.add_guest(22, "web", "front", Some("10.80.0.3/24 10.80.0.190/32"));

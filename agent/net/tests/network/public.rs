@@ -149,7 +149,7 @@ fn a_returning_default_route_cannot_bypass_the_outbound_address() {
 fn a_vm_is_routed_by_the_rules_of_its_outbound_address() {
     let mut host = hosts::public();
     host.add_link(FLOATING_LABEL, Link::default(), &[&format!("{PROVIDER_ADDRESS}/32")]);
-    let selector = Selector::Source { ip: PROVIDER_ADDRESS.parse().unwrap(), prefix: 32 };
+    let selector = Selector::Source(format!("{PROVIDER_ADDRESS}/32").parse().unwrap());
     host.facts.routing_rules = vec![RoutingRule { priority: 100, selector, lookup: "table 6".to_owned() }];
     assert!(action(&host, "ip saddr 10.80.0.2 ct direction original").ends_with("meta mark set 0x74250001"));
 }

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use blixard_host::net::link::GROUP;
 use blixard_model::network::{Directory, VXLAN_OVERHEAD, VXLAN_PORT};
 use blixard_model::types::{HostSlot, NetworkName, Subnet};
+use ipnet::Ipv4Net;
 
 use crate::facts::links::{Links, TUNNEL, has_private_name};
 use crate::plan::ruleset::each;
@@ -136,9 +137,10 @@ impl WantedLink {
     /// Returns the command that restores the route to the link's subnet, if another program has removed it.
     fn missing_route(&self, links: &Links) -> Option<String> {
         let (ip, prefix) = self.addresses.first()?;
-        let base = ip & Ipv4Addr::from_bits(u32::MAX << (32 - prefix));
-        let exists = links.routes.iter().any(|route| route.link == self.name && route.destination == base);
-        (!exists).then(|| format!("route append {base}/{prefix} dev {} proto kernel src {ip}\n", self.name))
+        let subnet = Ipv4Net::new_assert(*ip, *prefix).trunc();
+        let exists =
+            links.routes.iter().any(|route| route.link == self.name && route.destination.addr() == subnet.addr());
+        (!exists).then(|| format!("route append {subnet} dev {} proto kernel src {ip}\n", self.name))
     }
 
     fn is_configured(&self, links: &Links) -> bool {

@@ -46,8 +46,7 @@ impl ReturnRoutes {
 }
 
 fn selects(selector: Selector, address: Ipv4Addr) -> bool {
-    let Selector::Source { ip, prefix } = selector else { return false };
-    (ip.to_bits() ^ address.to_bits()).leading_zeros() >= u32::from(prefix)
+    matches!(selector, Selector::Source(subnet) if subnet.contains(&address))
 }
 
 /// Returns the arguments of `ip rule` for a rule's copy. systemd-networkd removes foreign rules of any other protocol.
