@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use blixard_testkit::bench_report::Samples;
-use blixard_testkit::machine_load::{pause, read};
+use blixard_testkit::machine_load::pause;
+use procfs::FromRead as _;
+use procfs::process::Status;
 use rustix::process::Pid;
 
 use crate::Part;
@@ -86,13 +88,9 @@ pub struct Resident {
 }
 
 pub fn memory_of(process: Pid) -> Resident {
-    let status = read(process, "status");
-    let field = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the kernel reports this field");
-        let kib = line.trim_start_matches(':').trim().trim_end_matches(" kB").parse::<f64>();
-        kib.expect("a number") * 1024.0 / 1e6
-    };
-    Resident { now: field("VmRSS"), peak: field("VmHWM") }
+    let status = Status::from_file(format!("/proc/{process}/status")).expect("the process is running");
+    let megabytes = |kib: Option<u64>| kib.expect("the kernel reports this field") as f64 * 1024.0 / 1e6;
+    Resident { now: megabytes(status.vmrss), peak: megabytes(status.vmhwm) }
 }
 
 /// Resets the peak to the current usage.

@@ -12,6 +12,8 @@ use blixard_model::author::{Author, MAX_AUTHOR_VMS, Revision, bounded};
 use blixard_model::limits;
 use blixard_model::types::{Hash, VmName};
 use blixard_sys::{durable, input};
+use procfs::FromRead as _;
+use procfs::process::Status;
 use serde::{Deserialize, Serialize};
 
 use crate::api::account_name;
@@ -62,8 +64,8 @@ impl AuthorNote<'_> {
     /// # Errors
     /// Fails if the note cannot be written.
     pub fn record_switch(self, system_manifest: &Path, declared: &Path, person: Option<String>) -> io::Result<()> {
-        let system = input::read_file(system_manifest, limits::MANIFEST_FILE)?;
-        let declared = input::read_file(declared, limits::MANIFEST_FILE)?;
+        let system = input::read_decoded(system_manifest, limits::MANIFEST_FILE)?;
+        let declared = input::read_decoded(declared, limits::MANIFEST_FILE)?;
         if self.read().is_some_and(|note| note.is_about(&system) || note.is_about(&declared)) {
             return Ok(());
         }
@@ -110,10 +112,9 @@ fn login_of(process: &Path) -> Option<u32> {
 
 /// Returns whether `process` is the `systemd-run` with which `nixos-rebuild` waits for the switch.
 fn is_rebuild(process: &Path) -> bool {
-    let Ok(status) = fs::read_to_string(process.join("status")) else { return false };
+    let Ok(status) = Status::from_file(process.join("status")) else { return false };
     // Any user can start a process with these arguments, but only root can switch.
-    let is_root = status.lines().any(|line| line.starts_with("Uid:\t0\t"));
-    if !is_root || !status.starts_with("Name:\tsystemd-run\n") {
+    if status.ruid != 0 || status.name != "systemd-run" {
         return false;
     }
     let arguments = fs::read(process.join("cmdline")).unwrap_or_default();
@@ -195,7 +196,10 @@ mod tests {
         let start = |pid: &str, uid: u32, login: u32| {
             let process = proc.path().join(pid);
             fs::create_dir_all(&process).unwrap();
-            fs::write(process.join("status"), format!("Name:\tsystemd-run\nUid:\t{uid}\t{uid}\n")).unwrap();
+            // A later line replaces an earlier one.
+            let own = fs::read_to_string("/proc/self/status").unwrap();
+            let status = format!("{own}Name:\tsystemd-run\nUid:\t{uid}\t{uid}\t{uid}\t{uid}\n");
+            fs::write(process.join("status"), status).unwrap();
             fs::write(process.join("cmdline"), [b"systemd-run\0", REBUILD_ARGUMENT, b"\0"].concat()).unwrap();
             fs::write(process.join("loginuid"), login.to_string()).unwrap();
         };

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use blixard_model::types::{Hypervisor, Resources};
+use procfs::{CpuInfo, Current as _, Meminfo, ProcError};
 
 use crate::files::space::Space;
 
@@ -55,10 +56,8 @@ pub struct Machine {
 /// An error while reading a property of this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum InventoryError {
-    #[error("cannot read {}\nhint: check that /proc is mounted", path.display())]
-    Read { path: PathBuf, source: io::Error },
-    #[error("cannot find MemTotal in /proc/meminfo\nhint: set resources.memory_mib")]
-    Memory,
+    #[error("cannot read {path}\nhint: check that /proc is mounted")]
+    Read { path: &'static str, source: ProcError },
     #[error("cannot count this host's CPUs\nhint: set resources.cpus")]
     Cpus { source: io::Error },
     #[error("cannot get the size of the file system at {}\nhint: check that the directory exists", path.display())]
@@ -101,17 +100,18 @@ pub fn hypervisor() -> Option<String> {
     let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let vendor =
         format!("{} {}", text("/sys/class/dmi/id/sys_vendor").trim(), text("/sys/class/dmi/id/product_name").trim());
-    hypervisor_of(&text("/proc/cpuinfo"), &vendor, &text("/sys/firmware/devicetree/base/hypervisor/compatible"))
+    let cpus = CpuInfo::current().ok();
+    let flags = cpus.as_ref().and_then(|cpus| cpus.get_field(0, "flags"));
+    hypervisor_of(flags, &vendor, &text("/sys/firmware/devicetree/base/hypervisor/compatible"))
 }
 
 /// On x86, a CPU flag reveals any hypervisor. On other architectures, known hypervisors are detected from firmware.
-fn hypervisor_of(cpuinfo: &str, vendor: &str, compatible: &str) -> Option<String> {
-    let mut flags = cpuinfo.lines().filter_map(|line| line.strip_prefix("flags")?.split_once(':'));
+fn hypervisor_of(flags: Option<&str>, vendor: &str, compatible: &str) -> Option<String> {
     let non_empty = |text: &str| {
         Some(text.trim_matches(|c: char| c == '\0' || c.is_whitespace()).to_owned()).filter(|t| !t.is_empty())
     };
-    match flags.next() {
-        Some((_, flags)) if flags.split_whitespace().any(|flag| flag == "hypervisor") => {
+    match flags {
+        Some(flags) if flags.split_whitespace().any(|flag| flag == "hypervisor") => {
             non_empty(vendor).or_else(|| Some("unknown hypervisor".to_owned()))
         }
         Some(_) => None,
@@ -129,8 +129,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
     Ok(Machine {
         resources: Resources {
             cpus: u32::try_from(cpus.get()).unwrap_or(u32::MAX),
-            memory_mib: memory_mib(&read_text("/proc/meminfo")?, &fs::read_to_string(ZFS_CACHE).unwrap_or_default())
-                .ok_or(InventoryError::Memory)?,
+            memory_mib: memory_mib(meminfo()?.mem_total, &fs::read_to_string(ZFS_CACHE).unwrap_or_default()),
             disk_mib: stat_disk(data_dir)?.bytes >> 20,
         },
         system: system(),
@@ -141,7 +140,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
 
 /// Returns the size of the pools of huge pages, whether or not they are in use. It is part of [`Machine::resources`].
 pub fn huge_page_pool_mib() -> u64 {
-    kib(&read_text("/proc/meminfo").unwrap_or_default(), "Hugetlb:").unwrap_or(0) / 1024
+    meminfo().ok().and_then(|memory| memory.hugetlb).unwrap_or(0) >> 20
 }
 
 /// Returns the free bytes on the file system that contains `dir`.
@@ -157,20 +156,15 @@ pub fn system() -> String {
     format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS)
 }
 
-fn read_text(path: &str) -> Result<String, InventoryError> {
-    fs::read_to_string(path).map_err(|source| InventoryError::Read { path: path.into(), source })
+fn meminfo() -> Result<Meminfo, InventoryError> {
+    Meminfo::current().map_err(|source| InventoryError::Read { path: Meminfo::PATH, source })
 }
 
 /// Returns total memory minus the ZFS ARC limit, because ZFS releases its cache too slowly for a starting VM. An unset
 /// limit is not subtracted: in some ZFS releases it defaults to nearly all memory.
-fn memory_mib(meminfo: &str, zfs_cache: &str) -> Option<u64> {
+fn memory_mib(total_bytes: u64, zfs_cache: &str) -> u64 {
     let cache: u64 = zfs_cache.trim().parse().unwrap_or(0);
-    Some((kib(meminfo, "MemTotal:")? / 1024).saturating_sub(cache >> 20))
-}
-
-fn kib(meminfo: &str, name: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
-    line.trim().strip_suffix("kB")?.trim().parse().ok()
+    (total_bytes >> 20).saturating_sub(cache >> 20)
 }
 
 fn stat_disk(dir: &Path) -> Result<Space, InventoryError> {
@@ -192,11 +186,8 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_parsed_from_meminfo() {
-        let meminfo = "MemTotal:       16384000 kB\nMemFree: 1 kB\n";
-        assert_eq!([memory_mib(meminfo, ""), memory_mib(meminfo, "0\n")], [Some(16000); 2]);
-        assert_eq!(memory_mib(meminfo, "4294967296\n"), Some(11904), "the cache of ZFS is taken");
-        assert_eq!(memory_mib("MemFree: 1 kB\n", ""), None);
+    fn the_limit_of_the_zfs_cache_is_not_offered() {
+        assert_eq!(["", "0\n", "4294967296\n"].map(|cache| memory_mib(16000 << 20, cache)), [16000, 16000, 11904]);
     }
 
     #[test]
@@ -217,13 +208,11 @@ mod tests {
 
     #[test]
     fn virtual_machines_are_detected() {
-        let x86 =
-            |flags: &str, vendor: &str| hypervisor_of(&format!("processor\t: 0\nflags\t\t: {flags}\n"), vendor, "");
+        let x86 = |flags: &str, vendor: &str| hypervisor_of(Some(flags), vendor, "");
         assert_eq!(x86("fpu vme de hypervisor lm", "QEMU Standard PC").as_deref(), Some("QEMU Standard PC"));
         assert_eq!(x86("fpu hypervisor", " ").as_deref(), Some("unknown hypervisor"));
         assert_eq!(x86("fpu vme de lm", "Amazon EC2 m7i.metal"), None, "the bit knows better");
-        let arm =
-            |vendor: &str, compatible: &str| hypervisor_of("processor\t: 0\nFeatures\t: fp\n", vendor, compatible);
+        let arm = |vendor: &str, compatible: &str| hypervisor_of(None, vendor, compatible);
         assert_eq!(arm("QEMU QEMU Virtual Machine", "").as_deref(), Some("QEMU QEMU Virtual Machine"));
         assert_eq!(arm("", "xen,xen-4.17\0").as_deref(), Some("xen,xen-4.17"));
         assert_eq!(arm("Ampere Altra", ""), None);

@@ -5,6 +5,8 @@
 use std::fs;
 use std::path::Path;
 
+use procfs::{FromRead as _, ProcessCGroups};
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MemoryEvents {
     /// Whether the OOM killer has killed a process of the unit. The whole host may have run out of memory.
@@ -14,25 +16,23 @@ pub struct MemoryEvents {
 
 impl MemoryEvents {
     pub fn of_own_unit() -> Self {
-        Self::read(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").unwrap_or_default())
+        let groups = ProcessCGroups::from_file("/proc/self/cgroup");
+        groups.map_or_default(|groups| Self::read(Path::new("/sys/fs/cgroup"), groups))
     }
 
-    /// Reads the memory cgroup among `groups`, the lines of `/proc/PID/cgroup`.
-    fn read(root: &Path, groups: &str) -> Self {
+    /// Reads the memory cgroup among `groups`.
+    fn read(root: &Path, groups: ProcessCGroups) -> Self {
         let mut events = Self::default();
-        for line in groups.lines() {
-            match line.split_once(':').and_then(|(_, rest)| rest.split_once(":/")) {
-                Some(("", group)) => {
-                    let counters = root.join(group).join("memory.events");
-                    events.has_oom_kill |= has_counted(&counters, "oom_kill ");
-                    events.has_reached_limit |= has_counted(&counters, "oom ");
-                }
-                Some(("memory", group)) => {
-                    let directory = root.join("memory").join(group);
-                    events.has_oom_kill |= has_counted(&directory.join("memory.oom_control"), "oom_kill ");
-                    events.has_reached_limit |= has_counted(&directory.join("memory.failcnt"), "");
-                }
-                _ => {}
+        for group in groups {
+            let path = group.pathname.trim_start_matches('/');
+            if group.controllers.is_empty() {
+                let counters = root.join(path).join("memory.events");
+                events.has_oom_kill |= has_counted(&counters, "oom_kill ");
+                events.has_reached_limit |= has_counted(&counters, "oom ");
+            } else if group.controllers == ["memory"] {
+                let directory = root.join("memory").join(path);
+                events.has_oom_kill |= has_counted(&directory.join("memory.oom_control"), "oom_kill ");
+                events.has_reached_limit |= has_counted(&directory.join("memory.failcnt"), "");
             }
         }
         events
@@ -66,7 +66,8 @@ mod tests {
 
             let expected = MemoryEvents { has_oom_kill: kills > 0, has_reached_limit: limit_hits > 0 };
             for groups in ["5:pids:/b\n4:memory:/a\n", "0::/a\n"] {
-                assert_eq!(MemoryEvents::read(root.path(), groups), expected, "{groups}");
+                let parsed = ProcessCGroups::from_read(groups.as_bytes()).unwrap();
+                assert_eq!(MemoryEvents::read(root.path(), parsed), expected, "{groups}");
             }
         }
     }

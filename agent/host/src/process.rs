@@ -1,10 +1,12 @@
 //! The starts and exits of processes.
 
+use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
+use procfs::FromRead as _;
+use procfs::process::{Stat, Status};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
@@ -14,17 +16,14 @@ pub fn oldest(processes: &[Pid]) -> Option<Pid> {
     processes.iter().filter_map(|pid| started(*pid)).min_by_key(|(at, number, _)| (*at, *number)).map(|(.., pid)| pid)
 }
 
-/// Returns a process's start time in ticks since boot (`proc_pid_stat(5)`, field 22), or `None` if it is gone.
+/// Returns a process's start time in ticks since boot, or `None` if it is gone.
 pub fn start_time(pid: Pid) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    // Field 3 follows the process name, which may contain any character.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    Some(Stat::from_file(format!("/proc/{pid}/stat")).ok()?.starttime)
 }
 
 /// Returns whether a process exists, and has root as its real user.
 pub fn is_root(pid: Pid) -> bool {
-    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
-    status.lines().any(|line| line.starts_with("Uid:\t0\t"))
+    Status::from_file(format!("/proc/{pid}/status")).is_ok_and(|status| status.ruid == 0)
 }
 
 /// Waits until a process exits or `until` passes. Returns which processes have exited.

@@ -3,11 +3,12 @@
 
 #![allow(clippy::cast_precision_loss, reason = "measurements are far less precise than 52 bits")]
 
-use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use procfs::process::Stat;
+use procfs::{CurrentSI as _, FromRead as _, KernelStats};
 use rustix::process::{Pid, getpid};
 
 const WRITES: usize = 200;
@@ -46,8 +47,7 @@ impl LoadMonitor {
 
 /// Returns the median time to append and sync 4 KiB.
 fn fdatasync(dir: &Path) -> Duration {
-    let path = dir.join(format!("probe-{}", std::process::id()));
-    let mut file = File::create(&path).expect("the benchmark directory is writable");
+    let mut file = tempfile::tempfile_in(dir).expect("the benchmark directory is writable");
     let mut times: Vec<_> = (0..WRITES)
         .map(|_| {
             let begun = Instant::now();
@@ -55,52 +55,31 @@ fn fdatasync(dir: &Path) -> Duration {
             begun.elapsed()
         })
         .collect();
-    std::fs::remove_file(&path).expect("the file was just created");
     times.sort_unstable();
     percentile(&times, 50)
 }
 
 /// Returns the machine's total busy CPU time, excluding the benchmark and its exited children.
 fn foreign_cpu() -> Duration {
-    let stat = std::fs::read_to_string("/proc/stat").expect("this is Linux");
-    let line = stat.lines().next().expect("the first line has the totals of all CPUs");
-    let ticks: Vec<u64> = line.split_whitespace().skip(1).map(|ticks| ticks.parse().expect("ticks")).collect();
-    let idle = 3;
-    let waiting = 4;
-    // Skip the guest fields, which are already included in user time.
-    let busy: u64 = ticks
-        .iter()
-        .take(8)
-        .enumerate()
-        .filter(|(field, _)| ![idle, waiting].contains(field))
-        .map(|(_, ticks)| ticks)
-        .sum();
-    let own = 4;
-    ticks_to_duration(busy.saturating_sub(ticks_of(getpid(), own)))
+    let all = KernelStats::current().expect("this is Linux").total;
+    // The time of guests is part of the user time.
+    let busy = all.user + all.nice + all.system + [all.irq, all.softirq, all.steal].into_iter().flatten().sum::<u64>();
+    let own = stat(getpid());
+    ticks_to_duration(busy.saturating_sub(own.utime + own.stime + (own.cutime + own.cstime).cast_unsigned()))
 }
 
 /// Returns a process's user and system CPU time.
 pub fn cpu_of(process: Pid) -> Duration {
-    let own = 2;
-    ticks_to_duration(ticks_of(process, own))
+    let stat = stat(process);
+    ticks_to_duration(stat.utime + stat.stime)
 }
 
-/// Sums the first `fields` of `utime`, `stime`, `cutime` and `cstime`.
-fn ticks_of(process: Pid, fields: usize) -> u64 {
-    let stat = read(process, "stat");
-    let all: Vec<&str> =
-        stat.rsplit_once(')').expect("the process name is in parentheses").1.split_whitespace().collect();
-    all[11..11 + fields].iter().map(|ticks| ticks.parse::<u64>().expect("a number of ticks")).sum()
+fn stat(process: Pid) -> Stat {
+    Stat::from_file(format!("/proc/{process}/stat")).expect("the process is running")
 }
 
 fn ticks_to_duration(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
-}
-
-/// Reads a file in `/proc/PID`.
-pub fn read(process: Pid, file: &str) -> String {
-    let text = std::fs::read_to_string(format!("/proc/{process}/{file}"));
-    text.unwrap_or_else(|error| panic!("process {process} has exited: {error}"))
 }
 
 /// Returns a percentile of a sorted, non-empty list.

@@ -1,4 +1,7 @@
 //! The other paths under which a file is visible, because of bind mounts such as those of impermanence.
+//!
+//! `procfs` does not parse the mounts. It rejects the whole table if one path is not UTF-8, and leaves spaces escaped. Either
+//! would leave an alias visible to a hypervisor.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

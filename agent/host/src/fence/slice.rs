@@ -5,6 +5,7 @@ use std::{fmt, fs, io};
 
 use blixard_model::fence::{CgroupState, Unable};
 use blixard_model::types::InstanceId;
+use procfs::{FromRead as _, ProcessCGroups};
 use rustix::process::Pid;
 
 use super::freezer;
@@ -34,9 +35,9 @@ impl Slice {
 
     /// Returns why this slice cannot be killed, if so.
     pub fn unusable(&self) -> Option<Unable> {
-        let own = fs::read_to_string("/proc/self/cgroup").ok();
-        let own = own.as_deref().and_then(|groups| groups.lines().find_map(|line| line.strip_prefix("0::/")));
-        let kill = self.root.join(own.unwrap_or_default()).join("cgroup.kill");
+        let groups = ProcessCGroups::from_file("/proc/self/cgroup");
+        let own = groups.into_iter().flatten().find(|group| group.hierarchy == 0).map(|group| group.pathname);
+        let kill = self.root.join(own.unwrap_or_default().trim_start_matches('/')).join("cgroup.kill");
         match fs::metadata(&kill) {
             Ok(_) => None,
             Err(error) => Some(Unable::ControlGroups { reason: format!("{}: {error}", kill.display()) }),

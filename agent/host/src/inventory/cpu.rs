@@ -1,6 +1,7 @@
 //! The CPU's model and x86-64 level, which decide where a guest can migrate.
 
 use blixard_model::migration::HostCpu;
+use procfs::{CpuInfo, Current as _};
 
 /// The fields of /proc/cpuinfo that identify a model, on x86 and on Arm.
 const MODEL_FIELDS: [&str; 5] = ["vendor_id", "cpu family", "model", "CPU implementer", "CPU part"];
@@ -14,14 +15,11 @@ const LEVELS: [&[&str]; 4] = [
 
 /// Returns this machine's CPU, if Linux identifies it.
 pub fn cpu() -> Option<HostCpu> {
-    parse(&std::fs::read_to_string("/proc/cpuinfo").ok()?)
+    identify(&CpuInfo::current().ok()?)
 }
 
-fn parse(cpuinfo: &str) -> Option<HostCpu> {
-    let field = |name: &str| {
-        let mut fields = cpuinfo.lines().filter_map(|line| line.split_once(':'));
-        fields.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim())
-    };
+fn identify(cpus: &CpuInfo) -> Option<HostCpu> {
+    let field = |name: &str| cpus.get_field(0, name);
     let model = MODEL_FIELDS.into_iter().filter_map(field).collect::<Vec<_>>().join("/");
     let flags: Vec<_> = field("flags").unwrap_or_default().split(' ').collect();
     let levels = LEVELS.iter().take_while(|level| level.iter().all(|flag| flags.contains(flag)));
@@ -30,7 +28,13 @@ fn parse(cpuinfo: &str) -> Option<HostCpu> {
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromRead as _;
+
     use super::*;
+
+    fn parse(fields: &str) -> Option<HostCpu> {
+        identify(&CpuInfo::from_read(format!("processor\t: 0\n{fields}").as_bytes()).unwrap())
+    }
 
     #[test]
     fn the_level_is_the_highest_whose_flags_and_those_of_all_lower_ones_are_present() {

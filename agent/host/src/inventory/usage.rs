@@ -1,14 +1,15 @@
 //! This machine's resource usage, from kernel counters.
+//!
+//! Disks and links are counted in sysfs, which `procfs` does not read. Only there does it show which of them are physical.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use blixard_model::unit::{DiskIo, HostUsage, Pressure};
+use procfs::{CpuTime, CurrentSI as _, KernelStats, parse_pressure_record};
 
-use super::{InventoryError, kib, read_text, stat_disk};
+use super::{InventoryError, meminfo, stat_disk};
 
-/// The kernel counts CPU time in hundredths of a second (`USER_HZ`).
-const TICK_NS: u64 = 10_000_000;
 /// The unit of a block device's statistics, whatever its sector size.
 const SECTOR_BYTES: u64 = 512;
 const DISKS: &str = "/sys/block";
@@ -19,20 +20,19 @@ const LINKS: &str = "/sys/class/net";
 /// # Errors
 /// Fails if a file in `/proc` or the disk's statistics cannot be read.
 pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
-    let memory = read_text("/proc/meminfo")?;
+    let memory = meminfo()?;
     let disk = stat_disk(data_dir)?;
-    let (cpus, busy_ns) = busy(&read_text("/proc/stat")?);
+    let kernel = KernelStats::current().map_err(|source| InventoryError::Read { path: KernelStats::PATH, source })?;
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-    let bytes = |name: &str| kib(&memory, name).unwrap_or_default() * 1024;
     let links = external_links(Path::new(LINKS));
     let traffic = |counter: &str| links.iter().filter_map(|link| number(&link.join("statistics").join(counter))).sum();
     Ok(HostUsage {
         at_ns: u64::try_from(now.tv_sec).unwrap_or_default() * 1_000_000_000
             + u64::try_from(now.tv_nsec).unwrap_or_default(),
-        cpus,
-        busy_ns,
-        memory_bytes: bytes("MemTotal:"),
-        free_memory_bytes: bytes("MemAvailable:"),
+        cpus: u32::try_from(kernel.cpu_time.len()).unwrap_or(u32::MAX),
+        busy_ns: busy_ns(&kernel.total),
+        memory_bytes: memory.mem_total,
+        free_memory_bytes: memory.mem_available.unwrap_or_default(),
         disk_bytes: disk.bytes,
         free_disk_bytes: disk.free_bytes,
         received_bytes: traffic("rx_bytes"),
@@ -44,10 +44,8 @@ pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
 
 /// Returns the stall times in the pressure files that `read` returns for `cpu`, `memory` and `io`.
 pub(crate) fn pressure(read: impl Fn(&str) -> Option<String>) -> Pressure {
-    let total = |resource| {
-        let text = read(resource)?;
-        text.lines().find_map(|line| line.strip_prefix("some "))?.rsplit_once("total=")?.1.parse().ok()
-    };
+    // The first line has the time in which some task has waited.
+    let total = |resource| Some(parse_pressure_record(read(resource)?.lines().next()?).ok()?.total);
     Pressure { cpu_us: total("cpu"), memory_us: total("memory"), io_us: total("io") }
 }
 
@@ -95,18 +93,16 @@ fn number(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-/// Returns the number of CPUs and their busy time in nanoseconds, which excludes idle and iowait time.
-fn busy(stat: &str) -> (u32, u64) {
-    let cpus = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
-    let all = stat.lines().next().unwrap_or_default();
-    // user, nice, system, idle, iowait, irq, softirq, steal. The first two include later fields (`proc_stat(5)`).
-    let times = all.split_whitespace().skip(1).take(8).enumerate().filter(|(place, _)| !matches!(place, 3 | 4));
-    let ticks: u64 = times.filter_map(|(_, text)| text.parse::<u64>().ok()).sum();
-    (u32::try_from(cpus).unwrap_or(u32::MAX), ticks.saturating_mul(TICK_NS))
+/// Returns the time that is neither idle nor iowait. That of guests is part of the user time (`proc_stat(5)`).
+fn busy_ns(time: &CpuTime) -> u64 {
+    let interrupted_ms: u64 = [time.irq_ms(), time.softirq_ms(), time.steal_ms()].into_iter().flatten().sum();
+    (time.user_ms() + time.nice_ms() + time.system_ms() + interrupted_ms).saturating_mul(1_000_000)
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromReadSI as _;
+
     use super::*;
 
     #[test]
@@ -130,8 +126,9 @@ mod tests {
 
     #[test]
     fn busy_time_excludes_idle_and_iowait() {
-        let stat = "cpu  10 1 5 900 70 2 3 4 8 0\ncpu0 5 1 2 450 35 1 1 2 4 0\ncpu1 5 0 3 450 35 1 2 2 4 0\nintr 1\n";
-        assert_eq!(busy(stat), (2, 250_000_000));
+        let stat = "cpu  10 1 5 900 70 2 3 4 8 0\nctxt 1\nbtime 1\nprocesses 1\n";
+        let kernel = KernelStats::from_read(stat.as_bytes(), procfs::current_system_info()).unwrap();
+        assert_eq!(busy_ns(&kernel.total), 250_000_000);
         let usage = usage(Path::new("/")).unwrap();
         assert!(usage.cpus > 0 && usage.busy_ns > 0 && usage.free_memory_bytes < usage.memory_bytes, "{usage:?}");
     }

@@ -2,6 +2,9 @@
 //!
 //! Three sources say that a path must be a mount point: the configuration, `/etc/fstab`, and earlier backups. The last
 //! covers disks that systemd does not mount, such as ZFS datasets and USB disks.
+//!
+//! `procfs` does not parse the tables. It rejects a whole table for one path that is not UTF-8, or for a comment or short line
+//! in `/etc/fstab`, and it leaves spaces escaped.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -8,6 +8,8 @@ use blixard_host::volumes::progress::{Progress, Step};
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_volume_job::{PreparedJob, progress_of};
+use procfs::FromRead as _;
+use procfs::process::Status;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::CliError;
@@ -110,9 +112,5 @@ pub async fn interrupted() {
 /// Returns whether this process was started with `SIGHUP` ignored, as by `nohup`.
 fn ignores_hangup() -> bool {
     static IGNORES: OnceLock<bool> = OnceLock::new();
-    *IGNORES.get_or_init(|| {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        mask.is_some_and(|mask| mask & 1 != 0)
-    })
+    *IGNORES.get_or_init(|| Status::from_file("/proc/self/status").is_ok_and(|status| status.sigign & 1 != 0))
 }
