@@ -2,9 +2,12 @@
 //!
 //! The socket is found on the hypervisor's command line, so any runner works unchanged. Only the VM user may connect.
 //! A hypervisor can rewrite its command line, so a socket outside its directory must be served from within its unit.
+//!
+//! `httparse` reads HTTP responses. `hyper` would need an async runtime, but requests are sent from a plain thread that runs as
+//! the VM user.
 
 use std::fs;
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -28,6 +31,7 @@ const POWERDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of an HTTP response.
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
+const MAX_RESPONSE_HEADERS: usize = 64;
 
 #[derive(PartialEq, Eq, Debug)]
 pub struct ControlSocket {
@@ -158,21 +162,37 @@ impl ControlSocket {
             length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
         };
         stream.write_all(format!("{request} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n{body}").as_bytes())?;
-        let mut response = BufReader::new(stream.take(MAX_RESPONSE_BYTES));
-        let head = (&mut response).lines().take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
-        let head = head.collect::<io::Result<Vec<_>>>()?;
-        let length = |line: &String| line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok();
-        let mut body = Vec::new();
-        response.take(head.iter().find_map(length).unwrap_or(0)).read_to_end(&mut body)?;
-        match head.first().and_then(|status| status.split(' ').nth(1)) {
-            Some(status) if status.starts_with('2') => Ok(body),
-            status => {
-                let status = status.unwrap_or("no response");
-                let body = String::from_utf8_lossy(&body);
-                Err(io::Error::other(format!("{request} failed: {status} {body:.200}")))
-            }
+
+        let (status, body) = read_response(BufReader::new(stream.take(MAX_RESPONSE_BYTES)))
+            .map_err(|error| io::Error::new(error.kind(), format!("{request} failed: {error}")))?;
+        if !(200..300).contains(&status) {
+            return Err(io::Error::other(format!(
+                "{request} failed: {status} {:.200}",
+                String::from_utf8_lossy(&body)
+            )));
+        }
+        Ok(body)
+    }
+}
+
+/// Returns the status and the body of an HTTP response.
+fn read_response(mut stream: impl BufRead) -> io::Result<(u16, Vec<u8>)> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        if stream.read_until(b'\n', &mut head)? == 0 {
+            return Err(io::Error::other("no response"));
         }
     }
+    let mut headers = [httparse::EMPTY_HEADER; MAX_RESPONSE_HEADERS];
+    let mut response = httparse::Response::new(&mut headers);
+    response.parse(&head).map_err(io::Error::other)?;
+    let status = response.code.ok_or_else(|| io::Error::other("no response"))?;
+
+    let length = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
+    let length = length.and_then(|header| str::from_utf8(header.value).ok()?.parse().ok());
+    let mut body = Vec::new();
+    stream.take(length.unwrap_or(0)).read_to_end(&mut body)?;
+    Ok((status, body))
 }
 
 fn process_file(pid: Pid, name: &str) -> String {
@@ -227,6 +247,17 @@ mod tests {
         result.unwrap();
         assert!(requests[1].starts_with("PUT /api/v1/vm.pause HTTP/1.1\r\n"), "{requests:?}");
         set_paused("cloud-hypervisor", true, &[(200, r#"{"state":"Paused"}"#)]).0.unwrap();
+    }
+
+    #[test]
+    fn a_response_ends_after_its_length_and_anything_else_is_an_error() {
+        let read = |text: &str| read_response(text.as_bytes()).map_err(|error| error.to_string());
+        assert_eq!(read("HTTP/1.1 200 \r\ncontent-LENGTH: 2\r\n\r\n{}more"), Ok((200, b"{}".into())));
+        assert_eq!(read("HTTP/1.1 204 \r\nServer: Firecracker API\r\n\r\n"), Ok((204, Vec::new())));
+        for text in ["", "\r\n\r\n", "HTTP/1.1 204 \r\nServer: Fire"] {
+            assert_eq!(read(text), Err("no response".to_owned()), "{text:?}");
+        }
+        assert_eq!(read("QMP 200 \r\n\r\n"), Err("invalid HTTP version".to_owned()));
     }
 
     #[test]
