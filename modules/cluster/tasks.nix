@@ -123,7 +123,7 @@ in
       nameValuePair "blixard-due-${name}" {
         description = "Submission of the Blixard task ${name}";
         after = [ "blixard.service" ];
-        # systemd-analyze parses the schedule in the same way as the timer, and systemctl shows the timer.
+        # systemd-analyze parses the schedule in the same way as the timer.
         path = [ config.systemd.package ];
         startLimitIntervalSec = 0;
         serviceConfig = import ../lib/confined.nix // {

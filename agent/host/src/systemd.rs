@@ -20,6 +20,7 @@ mod runner_histories;
 mod runners;
 mod services;
 pub(crate) mod switch;
+pub mod timers;
 mod volume_jobs;
 
 use std::collections::{BTreeMap, BTreeSet};

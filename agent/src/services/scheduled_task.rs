@@ -7,6 +7,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blixard_core::state::is_in_future;
+use blixard_host::systemd::timers::{TimerTimes, timer_times};
 use blixard_model::types::{Hash, TaskName, Timestamp};
 use blixard_proto::api as proto;
 use blixard_sys::program::run_tool;
@@ -58,7 +59,7 @@ struct TimerStart {
 pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
     let ScheduledTaskArgs { name, calendar, waits, task, socket } = args;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let timer = timer_start(name);
+    let timer = timer_start(name).await;
     let hash = Hash::of(calendar.as_bytes());
 
     let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
@@ -141,72 +142,23 @@ async fn last_run(client: &mut Client, name: &TaskName) -> Result<Option<LastRun
 }
 
 /// Returns the start of this host's timer for `name`, or `None` if it is inactive or systemd does not respond.
-fn timer_start(name: &TaskName) -> Option<TimerStart> {
-    let show = |arguments: &[&str]| run_tool(Command::new("systemctl").arg("show").args(arguments), "").ok();
-    let started = "--property=ActiveState,ActiveEnterTimestampMonotonic";
-    let timer = show(&[started, "--property=LastTriggerUSecMonotonic", &format!("blixard-due-{name}.timer")])?;
-    let target = show(&[started, "timers.target"])?;
-    let manager = show(&["--property=UnitsLoadTimestampMonotonic"])?;
+async fn timer_start(name: &TaskName) -> Option<TimerStart> {
+    let times = timer_times(&format!("blixard-due-{name}.timer")).await.ok()??;
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().ok()?;
-    parse_timer_start([&timer, &target, &manager], now)
+    start_of(times, now)
 }
 
-/// Parses the properties of the timer, of `timers.target`, which is reached after the timers of a boot have started,
-/// and of the service manager.
-fn parse_timer_start([timer, target, manager]: [&str; 3], monotonic_now: Duration) -> Option<TimerStart> {
-    let started = active_since(timer)?;
-
+fn start_of(times: TimerTimes, monotonic_now: Duration) -> Option<TimerStart> {
+    let TimerTimes { started, fired, reloaded, booted } = times;
     // A reload applies a new calendar, and can fire the timer before the switch restarts it.
-    let mut since = started;
-    if let Some(reloaded) = time_property(manager, "UnitsLoadTimestampMonotonic")
-        && let Some(fired) = time_property(timer, "LastTriggerUSecMonotonic")
-        && reloaded <= fired
-    {
-        since = started.max(reloaded);
-    }
+    let since = if reloaded <= fired { started.max(reloaded) } else { started };
 
-    let booted = active_since(target);
     let is_after_boot = |time: Duration| booted.is_some_and(|booted| booted < time);
     Some(TimerStart {
         age: monotonic_now.checked_sub(since)?,
         is_after_boot: is_after_boot(since),
         restart_age: if is_after_boot(started) { monotonic_now.checked_sub(started) } else { None },
     })
-}
-
-/// Returns the monotonic time at which the unit with these properties became active, or `None` if it is not active.
-fn active_since(properties: &str) -> Option<Duration> {
-    if !properties.lines().any(|line| line == "ActiveState=active") {
-        return None;
-    }
-    time_property(properties, "ActiveEnterTimestampMonotonic")
-}
-
-/// Returns the time that the property `name` has in the output of `systemctl show`.
-fn time_property(properties: &str, name: &str) -> Option<Duration> {
-    let value = properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
-    parse_time_span(value)
-}
-
-/// Parses a number of microseconds, or a time span as systemctl prints it, such as `1h 2min 3.000004s`.
-fn parse_time_span(text: &str) -> Option<Duration> {
-    let part = |part: &str| {
-        let (number, unit) = part.split_at(part.find(char::is_alphabetic).unwrap_or(part.len()));
-        let seconds = match unit {
-            "" | "us" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "min" => 60.0,
-            "h" => 3600.0,
-            "d" => 86_400.0,
-            "w" => 604_800.0,
-            "month" => 2_629_800.0,
-            "y" => 31_557_600.0,
-            _ => return None,
-        };
-        Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()
-    };
-    text.split(' ').map(part).sum()
 }
 
 fn millis(time: Duration) -> u64 {
@@ -227,18 +179,8 @@ fn next_with(analyze: &mut Command, calendar: &str, after: Duration) -> Result<O
 fn parse_next_elapse(output: &str) -> Option<Duration> {
     let line = |name: &str| output.lines().find_map(|line| line.trim().strip_prefix(name));
     let text = line("(in UTC):").or_else(|| line("Next elapse:"))?.trim();
-    // "Mon 2026-12-21 03:00:00 UTC", perhaps with a fraction of the second.
-    let mut words = text.split(' ').skip(1);
-    let date = words.next()?;
-    let time = words.next()?;
-    let numbers = |text: &str, by: char| -> Option<Vec<i32>> { text.split(by).map(|word| word.parse().ok()).collect() };
-    let date = numbers(date, '-')?;
-    let time = numbers(time.split('.').next()?, ':')?;
-    let [year, month, day] = <[i32; 3]>::try_from(date).ok()?;
-    let [hour, minute, second] = <[i32; 3]>::try_from(time).ok()?;
-    let month = time::Month::try_from(u8::try_from(month).ok()?).ok()?;
-    let date = time::Date::from_calendar_date(year, month, u8::try_from(day).ok()?).ok()?;
-    let seconds = date.midnight().assume_utc().unix_timestamp() + i64::from(hour * 3600 + minute * 60 + second);
+    let time = jiff::civil::DateTime::strptime("%a %Y-%m-%d %H:%M:%S%.f UTC", text).ok()?;
+    let seconds = jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_second();
     u64::try_from(seconds).ok().map(Duration::from_secs)
 }
 
@@ -256,6 +198,7 @@ mod tests {
             of("    Next elapse: Mon 2025-12-22 04:00:00 CET\n       (in UTC): Mon 2025-12-22 03:00:00 UTC\n"),
             at
         );
+        assert_eq!(of("    Next elapse: Mon 2025-12-22 03:00:00.500000 UTC\n"), at);
         assert_eq!(of("    Next elapse: never\n"), None);
         assert_eq!(parse_next_elapse(""), None);
     }
@@ -291,24 +234,19 @@ mod tests {
     }
 
     #[test]
-    fn the_start_of_a_timer_is_parsed_from_systemctl_output() {
-        let unit = |state, seconds| format!("ActiveState={state}\nActiveEnterTimestampMonotonic={seconds}000000\n");
-        let parse = |timer: String, target: String, reload| {
-            let timer = timer + "LastTriggerUSecMonotonic=1min 30.000000s\n";
-            let manager = format!("UnitsLoadTimestampMonotonic={reload}000000\n");
-            parse_timer_start([&timer, &target, &manager], Duration::from_secs(100))
-                .map(|start| (start.age.as_secs(), start.is_after_boot, start.restart_age.map(|age| age.as_secs())))
+    fn a_timer_gets_its_calendar_at_its_start_or_at_a_reload_before_it_fired() {
+        let seconds = Duration::from_secs;
+        let start = |booted: Option<u64>, reloaded| {
+            let booted = booted.map(seconds);
+            let times = TimerTimes { started: seconds(7), fired: seconds(90), reloaded: seconds(reloaded), booted };
+            let start = start_of(times, seconds(100)).unwrap();
+            (start.age.as_secs(), start.is_after_boot, start.restart_age.map(|age| age.as_secs()))
         };
-        assert_eq!(parse(unit("active", 7), unit("active", 2), 0), Some((93, true, Some(93))));
-        assert_eq!(parse(unit("active", 7), unit("active", 8), 0), Some((93, false, None)));
-        assert_eq!(parse(unit("active", 7), unit("inactive", 0), 0), Some((93, false, None)));
-        assert_eq!(parse(unit("active", 7), unit("active", 8), 89), Some((11, true, None)));
-        assert_eq!(
-            parse(unit("active", 7), unit("active", 8), 91),
-            Some((93, false, None)),
-            "it fired before the reload"
-        );
-        assert_eq!(parse(unit("inactive", 7), unit("active", 2), 0), None);
+        assert_eq!(start(Some(2), 0), (93, true, Some(93)));
+        assert_eq!(start(Some(8), 0), (93, false, None));
+        assert_eq!(start(None, 0), (93, false, None));
+        assert_eq!(start(Some(8), 89), (11, true, None));
+        assert_eq!(start(Some(8), 91), (93, false, None), "it fired before the reload");
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::types::{ClusterId, Generation, InstanceId, NodeName, StorePath, Timestamp};
 use serde::{Deserialize, Serialize};
-use time::OffsetDateTime;
 
 use crate::volumes::checksum::Checksum;
 use crate::volumes::note::VolumeId;
@@ -357,10 +356,8 @@ impl Catalog {
 /// Returns a timestamp that is a valid name on every file system.
 fn name_of(at: Timestamp) -> String {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or_default();
-    let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return name_of(Timestamp(at.0 % (1 << 40))) };
-    let date = at.date();
-    let month = u8::from(at.month());
-    format!("{:04}-{month:02}-{:02}T{:02}-{:02}-{:02}Z", date.year(), date.day(), at.hour(), at.minute(), at.second())
+    let Ok(time) = jiff::Timestamp::from_second(seconds) else { return name_of(Timestamp(at.0 % (1 << 40))) };
+    time.strftime("%Y-%m-%dT%H-%M-%SZ").to_string()
 }
 
 /// Returns whether `name` has the format of a backup's name.

@@ -150,6 +150,14 @@ impl Bus {
         self.call(unit.as_str(), PROPERTIES, "Get", &(interface, property)).await
     }
 
+    /// Returns one property of systemd's manager as a variant.
+    ///
+    /// # Errors
+    /// [`BusError::Disconnected`], [`BusError::Call`].
+    pub async fn manager_property(&self, property: &'static str) -> Result<zbus::OwnedVariant, BusError> {
+        self.call(PATH, PROPERTIES, "Get", &(MANAGER, property)).await
+    }
+
     /// Calls a manager method that queues a job, and waits for the job's result.
     ///
     /// # Errors

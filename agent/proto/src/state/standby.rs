@@ -1,6 +1,6 @@
 //! The purpose and state of a standby's copy.
 
-use time::OffsetDateTime;
+use jiff::Timestamp;
 
 use super::Label;
 
@@ -24,9 +24,6 @@ states! {
 
 /// Formats a Unix time in milliseconds as the date by which an operator accepts a copy.
 pub fn copy_date(at: u64) -> String {
-    let time = i64::try_from(at / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
-    let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second) = time.to_hms();
-    format!("{year}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+    let time = i64::try_from(at / 1000).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
+    time.unwrap_or(Timestamp::UNIX_EPOCH).to_string()
 }

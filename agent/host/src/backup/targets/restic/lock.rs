@@ -1,9 +1,8 @@
 //! A lock in a repository, and what `restic unlock` would do about it.
 
+use jiff::{SignedDuration, Timestamp};
 use rustix::process::{Pid, test_kill_process};
 use serde::Deserialize;
-use time::format_description::well_known::Rfc3339;
-use time::{Duration, OffsetDateTime};
 
 use super::error::LOCK_EXPIRY_MINUTES;
 
@@ -22,9 +21,9 @@ pub(super) struct Lock {
 impl Lock {
     /// Returns whether `restic unlock` would send SIGHUP to another program. It does that to test the PID of each
     /// unexpired lock of this host, although the PID may have been reused, as is likely after a reboot.
-    pub fn endangers_process(&self, now: OffsetDateTime) -> bool {
-        let expiry = Duration::minutes(LOCK_EXPIRY_MINUTES.into());
-        let is_expired = OffsetDateTime::parse(&self.time, &Rfc3339).is_ok_and(|at| now - at > expiry);
+    pub fn endangers_process(&self, now: Timestamp) -> bool {
+        let expiry = SignedDuration::from_mins(LOCK_EXPIRY_MINUTES.into());
+        let is_expired = self.time.parse().is_ok_and(|at| now.duration_since(at) > expiry);
         let is_local = rustix::system::uname().nodename().to_bytes() == self.hostname.as_bytes();
         let can_signal = Pid::from_raw(self.pid.max(0)).is_some_and(|pid| test_kill_process(pid).is_ok());
         let name = std::fs::read_to_string(format!("/proc/{}/comm", self.pid)).unwrap_or_default();
@@ -43,9 +42,9 @@ mod tests {
             time: "1970-01-01T02:00:00.5+02:00".to_owned(),
             pid: std::process::id().try_into().unwrap(),
         };
-        let now = OffsetDateTime::UNIX_EPOCH + Duration::minutes(30);
+        let now = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(30);
         assert!(own().endangers_process(now));
-        assert!(!own().endangers_process(now + Duration::SECOND));
+        assert!(!own().endangers_process(now + SignedDuration::from_secs(1)));
         assert!(!Lock { hostname: "another host".to_owned(), ..own() }.endangers_process(now));
         assert!(!Lock { pid: i32::MAX, ..own() }.endangers_process(now));
     }
