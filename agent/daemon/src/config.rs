@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use blixard_model::limits::{CONFIG_FILE, Excess, check_labels};
-use blixard_model::manifest::{strip_bom, with_upgrade_hint};
+use blixard_model::manifest::with_upgrade_hint;
 use blixard_model::types::{Address, Hypervisor, Labels, NodeName, NodeRole, Resources, Server, TrustAnchor};
 use blixard_model::untrusted::abbreviate_lines;
 use blixard_sys::input;
@@ -272,12 +272,7 @@ impl Config {
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
-    let failed = |source| ConfigError::Read { path: path.to_owned(), source };
-    let file = input::read_file(path, CONFIG_FILE).map_err(failed)?;
-    let text =
-        strip_bom(&file).map_err(|utf16| ConfigError::Parse { path: path.to_owned(), reason: utf16.to_string() })?;
-    String::from_utf8(text.to_vec())
-        .map_err(|error| failed(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
+    input::read_text(path, CONFIG_FILE).map_err(|source| ConfigError::Read { path: path.to_owned(), source })
 }
 
 fn located(path: &Path, text: &str, Fault { offset, key, reason }: Fault) -> ConfigError {

@@ -12,7 +12,7 @@ use blixard_daemon::api::view::{forecast, survival};
 use blixard_daemon::config::Config;
 use blixard_model::command::NodeInfo;
 use blixard_model::limits;
-use blixard_model::manifest::{Manifest, json_error_text, strip_bom};
+use blixard_model::manifest::{Manifest, json_error_text};
 use blixard_model::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
 use blixard_proto::api::{Outage, PlanStep};
 use blixard_sys::amounts::count;
@@ -84,11 +84,10 @@ pub fn check_fit(manifest: &Path, hosts: &Path, output: OutputFormat) -> CliResu
 
 fn read_machines(path: &Path) -> Result<Vec<Machine>, FitError> {
     let invalid = |reason: String| FitError::Invalid { path: path.to_owned(), reason };
-    let file = input::read_file(path, limits::CONFIG_FILE)
+    let json = input::read_text(path, limits::CONFIG_FILE)
         .map_err(|source| FitError::Read { path: path.to_owned(), source })?;
-    let json = strip_bom(&file).map_err(|error| invalid(error.to_string()))?;
     let machines: Vec<Machine> =
-        serde_json::from_slice(json).map_err(|error| invalid(json_error_text(json, &error)))?;
+        serde_json::from_str(&json).map_err(|error| invalid(json_error_text(json.as_bytes(), &error)))?;
     if machines.is_empty() { Err(invalid("it has no host".to_owned())) } else { Ok(machines) }
 }
 

@@ -41,7 +41,7 @@ impl HostKey {
     /// `Read` or `Unusable`, each naming the file.
     pub fn read(path: &Path) -> Result<Self, HostKeyError> {
         let failed = |source| HostKeyError::Read { path: path.to_owned(), source };
-        let pem = input::read_file(path, limits::KEY_FILE).map_err(failed)?;
+        let pem = input::read_decoded(path, limits::KEY_FILE).map_err(failed)?;
         let der = PrivatePkcs8KeyDer::from_pem_slice(&pem).ok();
         // openssl omits the public key, so there is nothing to check the private key against.
         let key = der.and_then(|der| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok());

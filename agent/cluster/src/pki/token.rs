@@ -70,10 +70,9 @@ impl JoinToken {
     /// # Errors
     /// `Read` or `Malformed`, each naming the file.
     pub fn read(path: &Path) -> Result<Self, TokenError> {
-        let file = input::read_file(path, limits::KEY_FILE);
+        let file = input::read_decoded(path, limits::KEY_FILE);
         let file = file.map_err(|source| TokenError::Read { path: path.to_owned(), source })?;
-        let text = String::from_utf8_lossy(&file);
-        let token = text.trim_start_matches('\u{feff}').trim().parse();
+        let token = String::from_utf8_lossy(&file).trim().parse();
         token.map_err(|MalformedToken| TokenError::Malformed { path: path.to_owned() })
     }
 }

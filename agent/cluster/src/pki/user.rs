@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_model::limits;
-use blixard_model::manifest::strip_bom;
 use blixard_model::types::{Hash, TrustAnchor, UserName};
 use blixard_sys::input;
 use data_encoding::BASE32_NOPAD;
@@ -79,13 +78,12 @@ pub fn password_hash(typed: &str) -> Hash {
 /// # Errors
 /// `Read` or `Malformed`.
 pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
-    let read = input::read_file(path, limits::KEY_FILE);
-    let bytes = read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
-    client_of(&bytes).map_err(|reason| UserError::Malformed { path: path.to_owned(), reason })
+    let read = input::read_text(path, limits::KEY_FILE);
+    let text = read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
+    client_of(&text).map_err(|reason| UserError::Malformed { path: path.to_owned(), reason })
 }
 
-fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
-    let text = String::from_utf8_lossy(strip_bom(bytes).map_err(|_| "the file is encoded as UTF-16 instead of UTF-8")?);
+fn client_of(text: &str) -> Result<ClientConfig, &'static str> {
     // Mail clients and password managers may indent lines and change line endings.
     let lines: Vec<_> = text.split(['\r', '\n']).map(str::trim).collect();
     let cluster = lines.iter().find_map(|line| line.strip_prefix(CLUSTER)?.trim().parse().ok());
@@ -109,6 +107,7 @@ fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
 mod tests {
     use super::*;
     use crate::pki::generate_cluster_id;
+    use crate::pki::secret::tests::in_file;
 
     fn secrets() -> UserSecrets {
         let cluster = TrustAnchor { cluster: generate_cluster_id(), authority: Hash::of(b"key") };
@@ -119,7 +118,7 @@ mod tests {
     fn credentials_tolerate_changes_in_whitespace_and_case() {
         let UserSecrets { file, password, .. } = secrets();
         for text in [file.replace('\n', "\r\n"), file.replace('\n', " \n\t"), format!("\u{feff}{}", file.trim_end())] {
-            assert_eq!(client_of(text.as_bytes()).err(), None, "{text}");
+            assert_eq!(client(in_file(text.as_bytes()).path()).err().map(|error| error.to_string()), None, "{text}");
         }
         assert_eq!(password_hash(&password.to_uppercase().replace('-', " ")), password_hash(&password));
         assert_ne!(password_hash(&password[1..]), password_hash(&password));
@@ -127,13 +126,13 @@ mod tests {
 
     #[test]
     fn a_truncated_identity_file_is_refused_and_corruption_never_panics() {
-        let file = secrets().file.into_bytes();
+        let file = secrets().file;
         let mut random = fastrand::Rng::with_seed(7);
         for end in 0..file.len() - 1 {
             assert!(client_of(&file[..end]).is_err(), "{end}");
-            let mut damaged = file.clone();
+            let mut damaged = file.clone().into_bytes();
             damaged[end] = random.u8(..);
-            drop(client_of(&damaged));
+            drop(client_of(&String::from_utf8_lossy(&damaged)));
         }
     }
 }

@@ -90,13 +90,13 @@ pub fn from_pem_files(
 
 /// Reads all certificates in a PEM file.
 fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
-    let pem = input::read_file(path, limits::PEM_FILE).map_err(pem::Error::Io)?;
+    let pem = input::read_decoded(path, limits::PEM_FILE).map_err(pem::Error::Io)?;
     CertificateDer::pem_slice_iter(&pem).collect()
 }
 
 /// Reads the first private key in a PEM file.
 fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, pem::Error> {
-    let pem = input::read_file(path, limits::PEM_FILE).map_err(pem::Error::Io)?;
+    let pem = input::read_decoded(path, limits::PEM_FILE).map_err(pem::Error::Io)?;
     PrivateKeyDer::from_pem_slice(&pem)
 }
 

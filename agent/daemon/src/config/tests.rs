@@ -86,14 +86,13 @@ fn configured_resources_override_detected_ones() {
 }
 
 #[test]
-fn a_byte_order_mark_is_accepted_and_utf_16_is_reported() {
+fn a_byte_order_mark_and_utf_16_are_accepted() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), format!("\u{feff}{GOOD}")).unwrap();
-    assert!(Config::load(file.path()).is_ok());
-    std::fs::write(file.path(), GOOD.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
-    let error = Config::load(file.path()).unwrap_err().to_string();
-    let path = file.path().display();
-    assert_eq!(error, format!("invalid configuration {path}: the file is UTF-16; save it as UTF-8"));
+    let marked = format!("\u{feff}{GOOD}");
+    for bytes in [marked.encode_utf16().flat_map(u16::to_le_bytes).collect(), marked.into_bytes()] {
+        std::fs::write(file.path(), bytes).unwrap();
+        Config::load(file.path()).unwrap();
+    }
 }
 
 #[test]

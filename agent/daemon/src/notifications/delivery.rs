@@ -210,7 +210,7 @@ async fn read_secret(path: &Path) -> Result<String, String> {
     };
     let text = tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?;
     let text = text.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    let line = text.trim_start_matches('\u{feff}').trim();
+    let line = text.trim();
     if line.is_empty() || line.contains(char::is_control) {
         return Err(format!("{} must contain exactly one line", path.display()));
     }

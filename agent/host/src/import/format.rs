@@ -154,12 +154,10 @@ fn is_tar(head: &[u8]) -> bool {
 }
 
 fn is_text(head: &[u8]) -> bool {
-    let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace() && *byte != 0x1b;
-    if let Some(utf16) = head.strip_prefix(b"\xff\xfe") {
-        return utf16.as_chunks::<2>().0.iter().all(|unit| unit[1] == 0 && !is_control(&unit[0]));
-    }
+    let (text, ..) = encoding_rs::UTF_8.decode(head);
+    let is_control = |letter: char| letter.is_ascii_control() && !letter.is_ascii_whitespace() && letter != '\x1b';
     // The head may end inside a character.
-    let is_utf8 = str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none());
-    let is_mostly_ascii = head.iter().filter(|byte| !byte.is_ascii()).count() < head.len() / 4;
-    !head.is_empty() && !head.iter().any(is_control) && (is_utf8 || is_mostly_ascii)
+    let is_valid = !text.trim_suffix(char::REPLACEMENT_CHARACTER).contains(char::REPLACEMENT_CHARACTER);
+    let is_mostly_ascii = text.chars().filter(|letter| !letter.is_ascii()).count() < text.chars().count() / 4;
+    !text.is_empty() && !text.contains(is_control) && (is_valid || is_mostly_ascii)
 }

@@ -357,6 +357,21 @@ fn as_root_an_attribute_larger_than_a_block_is_kept() {
     assert!(host.run(&format!("debugfs -R 'ea_list file' {}", volume.display())).contains("trusted.large (20000)"));
 }
 
+#[test]
+fn text_in_any_common_encoding_is_not_a_disk_but_random_data_is() {
+    let is_text = |head: &[u8]| matches!(detect(head), Format::Unsupported { what: "text, not a disk", .. });
+    let utf16: Vec<_> = "\u{feff}Not found\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert!(is_text(&utf16));
+    assert!(is_text(b"Seite nicht verf\xfcgbar\n"));
+    assert!(is_text(&"見つかりません".as_bytes()[..20]));
+
+    // An encrypted disk may start with the bytes of a byte order mark.
+    let mut random = vec![0; 4096];
+    fastrand::Rng::with_seed(1).fill(&mut random);
+    random[..2].copy_from_slice(b"\xff\xfe");
+    assert!(!is_text(&random));
+}
+
 /// Signatures at their offsets, which lead random data into each parser.
 const SIGNATURES: [(usize, &[u8]); 16] = [
     (0, b"QFI\xfb"),

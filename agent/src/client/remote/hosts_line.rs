@@ -30,11 +30,9 @@ pub fn insert(file: &str, reached: Option<&Address>, nodes: &[proto::Node], port
 
 /// Returns the hosts that the identity file at `path` lists, separated by spaces or commas.
 pub fn read(path: &Path) -> Result<Vec<Address>, RemoteError> {
-    let bytes = input::read_file(path, limits::KEY_FILE)
+    let text = input::read_text(path, limits::KEY_FILE)
         .map_err(|source| RemoteError::Identity(UserError::Read { path: path.to_owned(), source }))?;
-    let text = String::from_utf8_lossy(&bytes);
-    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
-    let lists = lines.filter_map(|line| line.trim().strip_prefix(PREFIX));
+    let lists = text.split(['\r', '\n']).filter_map(|line| line.trim().strip_prefix(PREFIX));
     let words = lists.flat_map(|list| list.split([' ', '\t', ','])).filter(|word| !word.is_empty());
     let invalid = |word: &str, why| RemoteError::InvalidHost { identity: path.to_owned(), host: word.to_owned(), why };
     words.map(|word| address(word).map_err(|why| invalid(word, why))).collect()
