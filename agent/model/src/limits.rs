@@ -39,6 +39,8 @@ macro_rules! limits {
 
 limits! {
     MANIFEST_FILE = manifest::MAX_BYTES, "bytes", "manifest file";
+    MANIFEST_ENTRIES = 2_500_000, "entries", "all lists and maps of a manifest together";
+    MANIFEST_STRING = 1 << 20, "bytes", "string or key in a manifest";
     VMS = manifest::MAX_VMS, "VMs", "`vms`";
     INSTANCES = manifest::MAX_VMS, "instances", "replicas of all VMs";
     ADDRESSED_INTERFACES = 10_000, "interfaces", "`addresses` of all replicas of all VMs";

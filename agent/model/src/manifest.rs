@@ -12,7 +12,6 @@ use crate::types::{Hash, InstanceId, Level, NodeName, Resources, VmName};
 mod cluster;
 mod difference;
 mod disk_limits;
-mod encoding;
 pub mod firewalls;
 mod json;
 mod migration;
@@ -20,6 +19,7 @@ pub mod networks;
 pub mod nodes;
 mod placement;
 pub mod services;
+mod size;
 mod violation;
 mod vm;
 mod volumes;
@@ -30,9 +30,8 @@ pub use cluster::{
 use difference::changed;
 pub use difference::{Difference, VmDifference, differences};
 pub use disk_limits::DiskLimits;
-pub use encoding::strip_bom;
 pub use firewalls::{DefaultDeny, Direction, Firewall, Firewalls, Rule};
-use json::{ROOT_PATH, from_json, unique_keys};
+use json::{from_json, unique_keys};
 pub use json::{json_error_text, with_upgrade_hint};
 pub use migration::{LiveMode, MigrationPolicy};
 pub use networks::{AntiSpoofing, HostPorts, Networks, PrivateNetwork, PrivateNetworks};
@@ -138,7 +137,7 @@ impl Manifest {
         if json.len() > MAX_BYTES {
             return Err(ManifestError::TooLarge { bytes: json.len() });
         }
-        let json = strip_bom(json).map_err(|utf16| invalid(ROOT_PATH, utf16.to_string()))?;
+        size::check(json)?;
         let version: Version = from_json(json)?;
         if version.version != u64::from(VERSION) {
             return Err(ManifestError::Version { found: version.version });

@@ -26,6 +26,31 @@ fn endless_files_are_refused_at_their_limit() {
 }
 
 #[test]
+fn a_huge_list_is_refused_within_a_gibibyte() {
+    let dir = tempfile::tempdir().unwrap();
+    let json = format!(r#"{{"version":1,"vms":{{"web":{{"uses":[{}"a"]}}}}}}"#, r#""a","#.repeat(25_000_000));
+    let mut limited = std::process::Command::new("sh");
+    limited.args(["-c", r#"ulimit -v 1048576 && exec "$@""#, "sh", env!("CARGO_BIN_EXE_blixard"), "check-manifest"]);
+    let (code, _, error) = super::decode_output(&limited.arg(write(dir.path(), "huge.json", json)).output().unwrap());
+    assert!(code == 1 && error.contains("vms.web.uses: too large, but the limit is"), "{error}");
+}
+
+#[test]
+fn a_manifest_is_read_as_editors_save_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let json = "{ \"version\": 1,\r\n\"vms\": {} }\r\n";
+    let marked = format!("\u{feff}{json}");
+    let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    let check = |bytes: &[u8]| super::run(&["check-manifest", &write(dir.path(), "manifest.json", bytes)]);
+
+    let plain = check(json.as_bytes());
+    assert_eq!(plain.0, 0, "{plain:?}");
+    assert_eq!(check(marked.as_bytes()), plain);
+    assert_eq!(check(&utf16(&marked)), plain);
+    assert!(check(&utf16(json)).2.contains("save it as UTF-8"));
+}
+
+#[test]
 fn errors_about_a_config_or_an_argument_are_short_and_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let long = "x".repeat(100_000);

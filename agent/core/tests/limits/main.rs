@@ -12,6 +12,7 @@ fn documented(Limit { max, unit, .. }: Limit) -> String {
     match (unit, max) {
         ("bytes", _) if max % (1 << 20) == 0 => format!("{} MiB", max >> 20),
         ("bytes", _) if max % (1 << 10) == 0 => format!("{} KiB", max >> 10),
+        (_, 1_000_000..) => format!("{},{:03},{:03} {unit}", max / 1_000_000, max / 1000 % 1000, max % 1000),
         (_, 1000..) => format!("{},{:03} {unit}", max / 1000, max % 1000),
         _ => format!("{max} {unit}"),
     }

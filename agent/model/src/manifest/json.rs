@@ -13,7 +13,7 @@ use super::{ManifestError, VmSpec, invalid};
 use crate::untrusted::abbreviate;
 
 /// Maximum lengths of the path and the reason in an error, both of which quote the input.
-const MAX_PATH_BYTES: usize = 200;
+pub(super) const MAX_PATH_BYTES: usize = 200;
 const MAX_REASON_BYTES: usize = 800;
 
 /// Adds an upgrade hint to serde's "unknown field" errors, because a newer NixOS module may have written the file.

@@ -32,12 +32,6 @@ fn omitted_fields_have_their_documented_defaults() {
 }
 
 #[test]
-fn a_file_with_a_byte_order_mark_is_the_same_manifest() {
-    let marked = Manifest::parse(format!("\u{feff}{GOOD}").as_bytes()).unwrap();
-    assert_eq!(marked.hash(), Manifest::parse(GOOD.as_bytes()).unwrap().hash());
-}
-
-#[test]
 fn an_error_names_the_json_path() {
     for (from, to, path) in [
         ("\"vcpus\": 1", "\"vcpu\": 1", "vms.web.vcpu"),
