@@ -9,7 +9,6 @@ use blixard_sys::input::read_bounded;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::{hkdf, hmac};
 
-use super::lookalikes::{InvisibleDifference, lookalikes};
 use super::random;
 
 /// Minimum secret length in bytes, to resist guessing.
@@ -36,14 +35,10 @@ pub enum SecretError {
     #[error(
         "cannot decrypt {what}: it was encrypted with a different cluster secret\nhint: put the current cluster \
          secret in cluster.secret_file (a cluster that began on one host may have generated it there, in \
-         /var/lib/blixard/cluster-secret); for an older backup, use the secret from the time of the backup"
+         /var/lib/blixard/cluster-secret); for an older backup, use the secret from the time of the backup; a byte \
+         order mark or blanks in the file also make it differ"
     )]
     Other { what: &'static str },
-    #[error(
-        "cannot decrypt {what}: it was encrypted with a different cluster secret, and {difference}\nhint: copy the \
-         original secret file byte for byte"
-    )]
-    Lookalike { what: &'static str, difference: InvisibleDifference },
     #[error("cannot decrypt {what}: the data is corrupt")]
     Damaged { what: &'static str },
 }
@@ -59,7 +54,8 @@ impl fmt::Debug for ClusterSecret {
 }
 
 impl ClusterSecret {
-    /// Reads the secret from `path`, ignoring trailing newlines.
+    /// Reads the secret from `path`, ignoring trailing newlines. The file is never decoded, because existing clusters
+    /// derive their keys from its bytes.
     ///
     /// # Errors
     /// `Read` or `Length`, each naming the file.
@@ -73,11 +69,6 @@ impl ClusterSecret {
             return Err(SecretError::Length { path: path.to_owned(), length: bytes.len() });
         }
         Ok(Self(bytes))
-    }
-
-    /// Returns how a secret that satisfies `is_other` differs from this one, if only by a byte-order mark or blanks.
-    pub fn invisible_difference(&self, is_other: impl Fn(&Self) -> bool) -> Option<InvisibleDifference> {
-        lookalikes(&self.0).into_iter().find_map(|(other, difference)| is_other(&Self(other)).then_some(difference))
     }
 
     /// Computes an HMAC-SHA256 over `parts`.
@@ -113,14 +104,10 @@ impl ClusterSecret {
     /// Decrypts the output of [`Self::seal`].
     ///
     /// # Errors
-    /// `Other` or `Lookalike` if it was sealed with another secret. `Damaged` if it was sealed for another purpose
-    /// or modified.
+    /// `Other` if it was sealed with another secret. `Damaged` if it was sealed for another purpose or modified.
     pub fn open(&self, purpose: &'static str, sealed: &[u8]) -> Result<Vec<u8>, SecretError> {
         if SecretId::of_sealed(sealed) != Some(self.id()) {
-            return Err(match self.invisible_difference(|other| SecretId::of_sealed(sealed) == Some(other.id())) {
-                Some(difference) => SecretError::Lookalike { what: purpose, difference },
-                None => SecretError::Other { what: purpose },
-            });
+            return Err(SecretError::Other { what: purpose });
         }
         let failed = || SecretError::Damaged { what: purpose };
         let sealed = &sealed[self.id().0.len()..];
@@ -189,27 +176,13 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_byte_order_mark_or_blanks_stay_part_of_the_secret_and_are_named_as_the_cause() {
-        let line = "a".repeat(32);
-        let bom = "only by a byte-order mark";
-        let blanks = "only by blanks";
-        let text = format!("{line}\n{line}");
-        let plain = secret(text.as_bytes()).unwrap();
-        for (edited, cause) in [
-            (format!("\u{feff}{text}\n"), bom),
-            (format!("{text} \n"), blanks),
-            (format!("\t{text}"), blanks),
-            (format!("{line}\r\n{line}\r\n"), blanks),
-            (format!("\u{feff}{text}  "), "a byte-order mark and blanks"),
-        ] {
-            let edited = secret(edited.as_bytes()).unwrap();
-            for (reader, sealer, is_local) in [(&edited, &plain, true), (&plain, &edited, false)] {
-                let error = reader.open("a key", &sealer.seal("a key", b"")).unwrap_err().to_string();
-                assert!(error.contains(cause) && error.contains("this host's file") == is_local, "{error}");
-            }
+    fn a_byte_order_mark_or_blanks_stay_part_of_the_secret_and_the_hint_names_them() {
+        let text = "a".repeat(32);
+        let sealed = secret(text.as_bytes()).unwrap().seal("a key", b"");
+        for edited in [format!("\u{feff}{text}\n"), format!("{text} \n"), format!("\t{text}")] {
+            let error = secret(edited.as_bytes()).unwrap().open("a key", &sealed).unwrap_err().to_string();
+            assert!(error.contains("a byte order mark or blanks"), "{error}");
         }
-        let utf16: Vec<_> = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert!(secret(&utf16).unwrap().invisible_difference(|other| other.id() == plain.id()).is_some());
     }
 
     #[test]

@@ -57,7 +57,6 @@ impl Secrets {
     pub fn open(&self, purpose: &'static str, sealed: &[u8]) -> Result<Vec<u8>, SecretError> {
         match self.next().map(|next| next.open(purpose, sealed)) {
             None | Some(Err(SecretError::Other { .. })) => self.current.open(purpose, sealed),
-            Some(Err(error @ SecretError::Lookalike { .. })) => self.current.open(purpose, sealed).or(Err(error)),
             Some(opened) => opened,
         }
     }

@@ -26,8 +26,8 @@ use super::connect::{self, ConnectError, ConnectionGuard};
 use super::link::describe;
 use super::{Member, MemberDirectory, directory};
 use crate::pki::{
-    ClusterSecret, HostKey, IdentityError, InvisibleDifference, Issued, NodeIdentity, NodeKey, PeerError, Secrets,
-    joining_client, random, unverified_client,
+    ClusterSecret, HostKey, IdentityError, Issued, NodeIdentity, NodeKey, PeerError, Secrets, joining_client, random,
+    unverified_client,
 };
 
 /// Timeout for a server's response to Hello, excluding the time to connect.
@@ -64,11 +64,6 @@ pub enum HelloError {
          being intercepted)"
     )]
     Secret { server: Server },
-    #[error(
-        "{server} has a different cluster secret: {difference}; copy cluster.secret_file from {} byte for byte",
-        server.name
-    )]
-    LookalikeSecret { server: Server, difference: InvisibleDifference },
     #[error("{found} responded at the address of {server}; correct the address in cluster.servers")]
     OtherName { server: Server, found: NodeName },
     #[error(
@@ -287,13 +282,7 @@ async fn authenticate_server<'a>(
     let (session, proofs) = send_hello(server, own, unverified_client()).await?;
     // Verify the proof before trusting anything else in the reply.
     let is_proved = |secret: &ClusterSecret| proofs.iter().any(|proof| session.transcript.verify_server(secret, proof));
-    let secret = secrets.find(is_proved).ok_or_else(|| {
-        let server = server.clone();
-        match secrets.newest_first().find_map(|own| own.invisible_difference(is_proved)) {
-            Some(difference) => HelloError::LookalikeSecret { server, difference },
-            None => HelloError::Secret { server },
-        }
-    })?;
+    let secret = secrets.find(is_proved).ok_or_else(|| HelloError::Secret { server: server.clone() })?;
     Ok((session.check_name(server)?, secret))
 }
 

@@ -84,6 +84,7 @@ async fn both_hosts_name_a_byte_order_mark_in_one_secret() {
     let mut hosts = Host::uninitialised(["alpha", "beta"]);
     hosts[1].secret = format!("\u{feff}{}", hosts[0].secret).leak();
     let [alpha, beta] = hosts.each_ref().map(Host::start);
-    wait_for_join_error(&alpha, &["differ only by a byte-order mark;"]).await;
-    wait_for_join_error(&beta, &["differ only by a byte-order mark in this host's file"]).await;
+    for host in [&alpha, &beta] {
+        wait_for_join_error(host, &["did not prove knowledge of the cluster secret", "byte-order mark"]).await;
+    }
 }
