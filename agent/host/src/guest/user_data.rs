@@ -1,12 +1,13 @@
 //! Finds out whether cloud-init would ignore a guest's user data. That may be a secret, so no result contains any of it.
 
-mod yaml;
-
+use std::collections::BTreeMap;
 use std::fmt;
 
 use blixard_model::limits;
 use blixard_sys::input;
+use encoding_rs::{Encoding, UTF_8};
 use flate2::read::MultiGzDecoder;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 /// The beginnings that cloud-init recognises, apart from that of a plain cloud-config.
@@ -21,6 +22,8 @@ const OTHER_HEADERS: [&str; 7] = [
 ];
 /// How far cloud-init looks for the header of a MIME archive.
 const HEAD_BYTES: usize = 4096;
+/// The YAML parser's time grows with the square of the nesting.
+const MAX_BRACKETS: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Defect {
@@ -63,20 +66,35 @@ pub fn defect(data: &[u8]) -> Option<Defect> {
 }
 
 fn of_text(data: &[u8]) -> Option<Defect> {
-    let text = match data {
-        [0xef, 0xbb, 0xbf, ..] => return Some(Defect::ByteOrderMark),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'#', 0, ..] | [0, b'#', ..] => return Some(Defect::Utf16),
-        _ => String::from_utf8_lossy(data),
-    };
+    // The guest gets the file unchanged, and cloud-init finds no header after a byte order mark.
+    if let Some((encoding, _)) = Encoding::for_bom(data) {
+        return Some(if encoding == UTF_8 { Defect::ByteOrderMark } else { Defect::Utf16 });
+    }
+
+    let text = String::from_utf8_lossy(data);
     let head = text.trim_start().chars().take(HEAD_BYTES).collect::<String>().to_lowercase();
     if head.is_empty() || head.contains("mime-version:") || OTHER_HEADERS.iter().any(|other| head.starts_with(other)) {
         None
     } else if head.starts_with("#cloud-config") {
-        str::from_utf8(data).map_or(Some(Defect::NotUtf8), yaml::defect)
+        str::from_utf8(data).map_or(Some(Defect::NotUtf8), of_yaml)
+    } else if head.contains('\0') {
+        Some(Defect::NotUtf8)
     } else {
         // JSON cannot have a header, so a notice about Ignition's configuration could never be cleared.
         (!(head.starts_with('{') && text.contains("\"ignition\""))).then_some(Defect::NoHeader)
     }
+}
+
+/// Checks only the syntax and the outermost value, because cloud-init also accepts repeated keys.
+#[expect(clippy::zero_sized_map_values, reason = "a set would be read from a sequence")]
+fn of_yaml(text: &str) -> Option<Defect> {
+    if text.matches(['[', '{']).count() > MAX_BRACKETS {
+        return None;
+    }
+    if let Err(error) = serde_norway::from_str::<IgnoredAny>(text) {
+        return Some(Defect::InvalidYaml { line: error.location().map(|at| at.line()) });
+    }
+    serde_norway::from_str::<Option<BTreeMap<String, IgnoredAny>>>(text).is_err().then_some(Defect::NotMapping)
 }
 
 #[cfg(test)]

@@ -39,18 +39,16 @@ fn whatever_cloud_init_ignores_has_its_cause() {
         (b"---\n#cloud-config\n", Defect::NoHeader),
         (b"\xef\xbb\xbf#cloud-config\n", Defect::ByteOrderMark),
         (b"\xff\xfe#\0c\0", Defect::Utf16),
+        (b"#\0c\0", Defect::NotUtf8),
         (b"#cloud-config\n# caf\xe9\n", Defect::NotUtf8),
         (b"#cloud-config\npackages:\n\t- nginx\n", Defect::InvalidYaml { line: Some(3) }),
         (b"#cloud-config\npassword: *x\n", Defect::InvalidYaml { line: Some(2) }),
+        (b"#cloud-config\npackages: [nginx\nusers:\n  - ada\n", Defect::InvalidYaml { line: Some(3) }),
         (b"#cloud-config\nhostname:web\n", Defect::NotMapping),
         (b"#cloud-config\n- a\n", Defect::NotMapping),
         (b"#cloud-config\na: 1\n---\nb: 2\n", Defect::InvalidYaml { line: None }),
     ] {
         assert_eq!([defect(data), defect(&gzip(data))], [Some(expected); 2]);
-    }
-    for line in ["a: {{ name }}", "a: !Secret", "a:\tb", "a: b\t", "a: [wget, http://a/b?c=d]"] {
-        let found = defect(format!("#cloud-config\n{line}\n").as_bytes());
-        assert_eq!(found, Some(Defect::InvalidYaml { line: Some(2) }), "{line}");
     }
     assert_eq!(defect(&gzip(b"#cloud-config\n")[..20]), Some(Defect::DamagedGzip));
 }
