@@ -5,7 +5,7 @@
 //! authentication. It uses the renewal RPC, with [`API_NAME`] in the request. An older agent ignores the name, and the
 //! host retries later.
 
-use data_encoding::BASE64;
+use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::{CertificateParams, SanType};
 use x509_parser::extensions::GeneralName;
 
@@ -40,13 +40,9 @@ impl NodeIdentity {
 
     /// Returns the certificates of the trusted CAs as PEM. There are two during a rotation.
     pub fn authorities_pem(&self) -> String {
-        let mut pem = String::new();
-        for certificate in &self.issued.authorities {
-            pem += "-----BEGIN CERTIFICATE-----\n";
-            pem.extend(certificate.chunks(48).map(|line| BASE64.encode(line) + "\n"));
-            pem += "-----END CERTIFICATE-----\n";
-        }
-        pem
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        let certificates = self.issued.authorities.iter().map(|der| Pem::new("CERTIFICATE", der.as_slice()));
+        certificates.map(|certificate| pem::encode_config(&certificate, config)).collect()
     }
 }
 

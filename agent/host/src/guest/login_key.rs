@@ -1,6 +1,7 @@
 //! Generates the SSH key pair that hosts use to log in to a guest. Each start of a VM has a new key pair.
 
 use data_encoding::BASE64;
+use pem::{EncodeConfig, LineEnding, Pem};
 use ring::error::Unspecified;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
@@ -8,8 +9,6 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _
 /// The key type that every OpenSSH version can read from PKCS#8, the format that ring writes.
 const KEY_TYPE: &str = "ecdsa-sha2-nistp256";
 const CURVE: &str = "nistp256";
-/// The line width of PEM.
-const PEM_LINE_WIDTH: usize = 64;
 
 /// A key pair in formats that OpenSSH reads.
 pub struct LoginKey {
@@ -29,9 +28,8 @@ impl LoginKey {
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random)?;
         let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8.as_ref(), &random)
             .map_err(|_| Unspecified)?;
-        let text = BASE64.encode(pkcs8.as_ref());
-        let lines: Vec<_> = text.as_bytes().chunks(PEM_LINE_WIDTH).map(String::from_utf8_lossy).collect();
-        let private = format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", lines.join("\n"));
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        let private = pem::encode_config(&Pem::new("PRIVATE KEY", pkcs8.as_ref()), config);
         let parts = [KEY_TYPE.as_bytes(), CURVE.as_bytes(), key.public_key().as_ref()];
         let wire = parts.iter().flat_map(|part| {
             let length = u32::try_from(part.len()).expect("a key part is shorter than 4 GiB").to_be_bytes();

@@ -5,6 +5,7 @@
 
 use blixard_model::untrusted::escape;
 use data_encoding::BASE64;
+use percent_encoding::percent_decode_str;
 
 const MAX_BYTES: usize = 300;
 /// Shorter runs occur in any text.
@@ -18,20 +19,9 @@ pub fn secrets_of_url(url: &str) -> Vec<String> {
     let (authority, path) = address.split_at(address.find(['/', '?']).unwrap_or(address.len()));
     let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
     let path = path.trim_end_matches('/');
-    let basic_credentials = BASE64.encode(percent_decode(login).as_bytes());
-    vec![path.to_owned(), percent_decode(path), login.to_owned(), percent_decode(login), basic_credentials]
-}
-
-fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let decoded = part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (byte, rest) = decoded.unwrap_or((b'%', part));
-        bytes.push(byte);
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8_lossy_owned(bytes)
+    let [plain_path, plain_login] = [path, login].map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned());
+    let basic_credentials = BASE64.encode(plain_login.as_bytes());
+    vec![path.to_owned(), plain_path, login.to_owned(), plain_login, basic_credentials]
 }
 
 /// Returns the start of `response` as one printable line, with `***` in place of any part of `secrets`.
