@@ -1,10 +1,14 @@
 //! Aligned columns, coloured on a terminal.
+//!
+//! A table library would lose two guarantees. On a narrow terminal, `comfy-table` squeezes the columns and splits words,
+//! so that names and commands cannot be copied; here, columns move below their row instead. Its colours also lack the
+//! mark by which [`terminal`](super::terminal) tells the CLI's own control sequences from those in a guest's text.
 
 use std::io::IsTerminal as _;
 
 use blixard_model::untrusted::escape;
 
-use super::terminal::control;
+use super::terminal::{columns, control};
 use super::width;
 use super::wrap::{fold, hang};
 
@@ -91,7 +95,7 @@ fn aligned_line(cells: &[Cell], column_widths: &[usize], coloured: bool, width: 
     let mut start = String::new();
     for (cell, column_width) in others.iter().zip(column_widths) {
         start.push_str(&paint(&cell.text, cell.colour, coloured));
-        start.push_str(&" ".repeat(column_width - cell.text.chars().count() + GAP));
+        start.push_str(&" ".repeat(column_width - columns(&cell.text) + GAP));
     }
     format!("{}\n", hang(&start, &paint(&last.text, last.colour, coloured), width).trim_end())
 }
@@ -122,8 +126,8 @@ fn fitting_columns(widths: &[usize], width: usize) -> usize {
 
 fn widths(header: &[&str], rows: &[Vec<Cell>]) -> Vec<usize> {
     let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.text.chars().count());
-        cells.chain([header[column].chars().count()]).max().unwrap_or_default()
+        let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| columns(&cell.text));
+        cells.chain([columns(header[column])]).max().unwrap_or_default()
     };
     (0..header.len()).map(width).collect()
 }
@@ -176,6 +180,12 @@ mod tests {
     fn columns_are_aligned_without_trailing_spaces() {
         let rows = vec![vec!["é".into(), "x".into()], vec!["alpha".into(), "".into()]];
         assert_eq!(render(&["A", "B"], &rows, false), "A      B\né      x\nalpha\n");
+    }
+
+    #[test]
+    fn wide_and_combining_characters_keep_the_alignment() {
+        let rows = vec![vec!["東京".into(), "x".into()], vec!["e\u{301}".into(), "y".into()]];
+        assert_eq!(render(&["A", "B"], &rows, false), "A     B\n東京  x\ne\u{301}     y\n");
     }
 
     #[test]

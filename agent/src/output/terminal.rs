@@ -8,6 +8,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
 
 use blixard_model::untrusted::escape_except;
+use unicode_width::UnicodeWidthStr;
 
 static MARK: LazyLock<String> = LazyLock::new(|| format!("\0{:016x}", RandomState::new().hash_one(0)));
 
@@ -26,7 +27,7 @@ pub fn columns(text: &str) -> usize {
     let mut parts = text.split(MARK.as_str());
     let first = parts.next().unwrap_or_default();
     let visible = parts.map(|part| part.split_once('m').map_or(part, |(_, rest)| rest));
-    visible.chain([first]).map(|part| part.chars().count()).sum()
+    visible.chain([first]).map(UnicodeWidthStr::width).sum()
 }
 
 /// Escapes all control characters except line breaks, tabs and those marked by [`control`].
