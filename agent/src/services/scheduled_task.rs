@@ -179,7 +179,9 @@ fn next_with(analyze: &mut Command, calendar: &str, after: Duration) -> Result<O
 fn parse_next_elapse(output: &str) -> Option<Duration> {
     let line = |name: &str| output.lines().find_map(|line| line.trim().strip_prefix(name));
     let text = line("(in UTC):").or_else(|| line("Next elapse:"))?.trim();
-    let time = jiff::civil::DateTime::strptime("%a %Y-%m-%d %H:%M:%S%.f UTC", text).ok()?;
+    // A zone that always equals UTC, such as Iceland's, gets no such line but keeps its own name.
+    let (text, _zone) = text.rsplit_once(' ')?;
+    let time = jiff::civil::DateTime::strptime("%a %Y-%m-%d %H:%M:%S%.f", text).ok()?;
     let seconds = jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_second();
     u64::try_from(seconds).ok().map(Duration::from_secs)
 }
@@ -199,6 +201,7 @@ mod tests {
             at
         );
         assert_eq!(of("    Next elapse: Mon 2025-12-22 03:00:00.500000 UTC\n"), at);
+        assert_eq!(of("    Next elapse: Mon 2025-12-22 03:00:00 GMT\n"), at);
         assert_eq!(of("    Next elapse: never\n"), None);
         assert_eq!(parse_next_elapse(""), None);
     }
