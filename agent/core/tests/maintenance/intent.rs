@@ -1,4 +1,4 @@
-//! What each applied entry means: whether a person has asked for a release with it, and which release is now due.
+//! What each applied entry means: whether a user has asked for a release with it, and which release is now due.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +34,9 @@ pub struct ManifestEvent<'a> {
     /// Whether the offering host had seen this manifest as the current one, so that it is not new after a restore.
     pub is_repeated: bool,
     pub hosts: usize,
+    /// Whether some host has not reported its guests since a restore. No plan can then show a step back, and a release
+    /// that a host boots with may be older than what the others run.
+    pub has_absent_hosts: bool,
     pub declared: [Declaration; 2],
     /// The declarations that were current until now.
     pub replaced: [Declaration; 2],
@@ -60,7 +63,8 @@ impl Intent {
             }
             let is_new = self.seen.insert(declared.release.runners);
             if declared.release != event.replaced[vm].release {
-                let is_due = is_new || cause == Some(Cause::Manifest);
+                let is_asked = cause == Some(Cause::Manifest);
+                let is_due = if event.has_absent_hosts { is_new && is_asked } else { is_new || is_asked };
                 self.due[vm] = is_due.then(|| declared.release.all_runners().to_vec());
             }
         }
@@ -69,10 +73,7 @@ impl Intent {
     /// Records a host's offer, and returns its cause. An outdated manifest that nobody has asked for has none.
     fn follow_offer(&mut self, event: &ManifestEvent, node: NodeId, is_live: bool) -> Option<Cause> {
         self.offered.insert(node, event.hash);
-        if event.is_repeated && !self.known.contains(&event.hash) {
-            return None;
-        }
-        if self.known.contains(&event.hash) {
+        if event.is_repeated || self.known.contains(&event.hash) {
             let declaring = self.offered.values().filter(|hash| **hash == event.hash).count();
             return (is_live && 2 * declaring > event.hosts).then_some(Cause::Manifest);
         }

@@ -64,7 +64,7 @@ mod with_plans {
 /// In these histories, a held guest was stopped outside the budget, and a repeated hold cancelled a rollback.
 #[test]
 fn invariants_hold_in_rare_histories_with_holds() {
-    for seed in [2_705, 3_718] {
+    for seed in [931, 1_686, 2_705, 3_581, 3_718, 3_963, 4_468, 7_747, 8_948] {
         check(simulate_with_data, seed);
     }
 }

@@ -1,9 +1,11 @@
 //! The NixOS generations of a host, and the offers of their manifests. This follows the agent's `manifest_offer`.
 
+use std::collections::BTreeMap;
+
 use blixard_core::predict::rollback::Rollback;
 use blixard_core::state::State;
 use blixard_model::command::{ManifestOrigin, ManifestReply};
-use blixard_model::runner_history::NumberedManifest;
+use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Hash, NodeId};
 
 /// An offer that the agent has yet to get a final reply to.
@@ -32,15 +34,21 @@ pub struct System {
     pub default: usize,
     /// The manifest that was last offered since the boot, and the log index at which it was current, or 0.
     marker: Option<(Hash, u64)>,
-    /// The last manifest that this host has both declared and seen to be current. It outlasts a boot.
-    numbered: Option<NumberedManifest>,
+    /// The manifests that this host has both declared and seen to be current. They outlast a boot.
+    numbers: BTreeMap<Hash, ChoiceNumber>,
     offer: Option<Offer>,
 }
 
 impl System {
     pub fn new(manifest: Hash) -> Self {
-        let mut system =
-            Self { generations: vec![manifest], running: 0, default: 0, marker: None, numbered: None, offer: None };
+        let mut system = Self {
+            generations: vec![manifest],
+            running: 0,
+            default: 0,
+            marker: None,
+            numbers: BTreeMap::new(),
+            offer: None,
+        };
         system.start_agent();
         system
     }
@@ -51,7 +59,7 @@ impl System {
 
     /// Returns whether the host has seen that the manifest which it declares was current.
     pub fn has_seen_applied(&self) -> bool {
-        self.numbered.is_some_and(|known| known.hash == self.declared())
+        self.numbers.contains_key(&self.declared())
     }
 
     /// Adds a generation for the next boot, as `nixos-rebuild boot` does, and returns its number.
@@ -84,20 +92,21 @@ impl System {
     pub fn remember_number(&mut self, state: &State) {
         if let Some(current) = state.numbered_manifest()
             && current.hash == self.declared()
-            && self.numbered.is_none_or(|known| known.hash != current.hash || known.number < current.number)
         {
-            self.numbered = Some(current);
+            let known = self.numbers.entry(current.hash).or_default();
+            *known = current.number.max(*known);
         }
     }
 
     /// Returns the origin of the offer that is due, if there is one. `sends_number` is false only for a mutation.
     pub fn next_offer(&mut self, node: NodeId, state: &State, sends_number: bool) -> Option<ManifestOrigin> {
         let declared = self.declared();
-        let numbered = self.numbered.filter(|known| sends_number && known.hash == declared);
-        let number = numbered.map_or_default(|known| known.number);
+        let number =
+            if sends_number { self.numbers.get(&declared).copied().unwrap_or_default() } else { ChoiceNumber(0) };
         let offer = self.offer.as_mut()?;
 
-        let must_wait = Rollback::of(state, node, declared).is_some_and(|rollback| rollback.waits());
+        let is_lost = number > ChoiceNumber(0) && !state.is_earlier_manifest(declared);
+        let must_wait = is_lost || Rollback::of(state, node, declared).is_some_and(|rollback| rollback.waits());
         let previous = self.marker.filter(|_| offer.is_activated);
         let kind = if previous.is_some() && must_wait { OfferKind::Waiting } else { OfferKind::Final };
         if kind == OfferKind::Waiting && offer.has_waited {

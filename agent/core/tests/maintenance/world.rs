@@ -280,6 +280,7 @@ impl World {
             result,
             is_repeated: appended.is_repeated,
             hosts: self.hosts.len(),
+            has_absent_hosts: !self.state.absent().is_empty(),
             declared,
             replaced: self.checker.declared,
         });

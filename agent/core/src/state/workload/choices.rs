@@ -66,9 +66,10 @@ impl State {
                 RunnerChoice { number, is_asked: false, is_confirmed: false }
             }
             // This may be a new installation of an old configuration, so it must not outrank what the absent hosts bring.
+            // It still follows the current manifest, which a further restore could otherwise put after it.
             ManifestOrigin::Host { activated: false, .. } if !self.absent().is_empty() => {
-                let number = self.numbered_manifest().map_or_default(|current| current.number);
-                RunnerChoice { number, ..RunnerChoice::default() }
+                let current = self.numbered_manifest().map_or_default(|current| current.number);
+                RunnerChoice { number: ChoiceNumber(current.0.saturating_add(1)), ..RunnerChoice::default() }
             }
             ManifestOrigin::Host { activated: false, .. } => {
                 RunnerChoice { is_asked: false, ..self.request_choice(at) }

@@ -31,6 +31,17 @@ pub struct UpdateHold {
     kept_units: BTreeMap<u16, VmUnit>,
 }
 
+/// What a refused runner is to its VM.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RefusedRole {
+    Declared,
+    RollbackTarget,
+    /// A rollback is about to replace it, and must continue.
+    Abandoned,
+    /// The VM has a later declaration.
+    Outdated,
+}
+
 impl State {
     /// Returns why a host holds the update of a VM.
     pub fn update_hold(&self, name: &VmName) -> Option<&UpdateHold> {
@@ -52,66 +63,90 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         self.member(node)?;
-        let Some(placement) = self.placement(id) else { return Ok(Reply::Done) };
-        if placement.node != node || placement.unit.generation != generation {
-            return Ok(Reply::Done);
-        }
+        let placement = self.placement(id).filter(|it| it.node == node && it.unit.generation == generation);
+        let Some(placement) = placement else { return Ok(Reply::Done) };
         let Some(refused) = placement.runner_to_admit() else { return Ok(Reply::Done) };
         let Some(declared) = self.declaring_vm(id).map(|vm| vm.spec) else { return Ok(Reply::Done) };
-
-        let replica = usize::from(id.replica);
-        let has_data_runner = |spec: &VmSpec| spec.runners.get(replica) == Some(&report.data_runner);
-        let is_declared = declared.runners[replica] == *refused || placement.has_runner_of(&declared);
-        let is_declared_refused = is_declared && !has_data_runner(&declared);
-        let rollback = self.rollouts.get(&id.vm).filter(|rollout| rollout.is_going_back());
-        let is_being_left = rollback.is_some_and(|rollout| rollout.last_good.runners.get(replica) != Some(refused));
-
-        let known = self.rollouts.get(&id.vm).filter(|rollout| rollout.phase != RolloutPhase::Probation).cloned();
-        let last_good = match &known {
-            Some(rollout) => rollout.last_good.clone(),
-            None => self.rollback_spec(&id.vm).filter(has_data_runner).unwrap_or_else(|| declared.clone()),
-        };
+        let role = self.role_of_refused(placement, refused, &declared, report);
 
         // A restore of the data admits an earlier runner, so each new placement must try that one first.
-        let is_tried_again = is_declared_refused && !is_being_left && report.cause == HoldCause::EarlierRunner;
-        let uses_last_good = has_data_runner(&last_good) && !is_tried_again;
+        let last_good = self.fallback_spec(id, &declared, report);
+        let is_tried_again = role == RefusedRole::Declared && report.cause == HoldCause::EarlierRunner;
+        let uses_last_good = has_data_runner(&last_good, id, report) && !is_tried_again;
+
         let mut kept = report.running.clone();
-        if kept.is_none() && is_declared_refused && !is_being_left && !uses_last_good {
+        if kept.is_none() && role == RefusedRole::Declared && !uses_last_good {
             kept = self.known_unit(placement, &last_good, &report.data_runner);
         }
+        self.hold_placement(id, kept.as_ref(), report, at);
 
-        if placement.stopping {
-            self.update_instance(id, |extras| extras.transit.to = None);
-        }
-        self.raise_choice_number(report.data_number);
-        let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
-        let placement = placement.expect("the placement was checked above");
-        placement.hold(kept.as_ref(), at);
-        placement.keeps_running &= report.running.is_some();
-        self.dirty.instances.insert(id.clone());
-
-        // A rollback is about to replace the refused runner, so it must continue.
-        if is_being_left {
-            return Ok(Reply::Done);
-        }
-
-        let own_phase = if uses_last_good { ReplicaPhase::Pending } else { ReplicaPhase::PendingNoRollback };
-        if is_declared_refused {
-            let mut kept_units = self.update_hold(&id.vm).map_or_default(|hold| hold.kept_units.clone());
-            kept_units.extend(kept.map(|unit| (id.replica, unit)));
-            let HoldReport { cause, data_runner, .. } = report.clone();
-            let hold = UpdateHold { replica: id.replica, cause, data_runner, kept_units };
-            self.suspend_rollout(&id.vm, last_good, Some(hold), at);
-        } else if known.is_some_and(|rollout| rollout.is_going_back()) {
-            // The target of the rollback is what the host has refused.
-            self.suspend_rollout(&id.vm, last_good, None, at);
+        match role {
+            RefusedRole::Abandoned => return Ok(Reply::Done),
+            RefusedRole::Declared => {
+                let mut kept_units = self.update_hold(&id.vm).map_or_default(|hold| hold.kept_units.clone());
+                kept_units.extend(kept.map(|unit| (id.replica, unit)));
+                let HoldReport { cause, data_runner, .. } = report.clone();
+                let hold = UpdateHold { replica: id.replica, cause, data_runner, kept_units };
+                self.suspend_rollout(&id.vm, last_good, Some(hold), at);
+            }
+            RefusedRole::RollbackTarget => self.suspend_rollout(&id.vm, last_good, None, at),
+            RefusedRole::Outdated => {}
         }
 
         if self.rollouts.contains_key(&id.vm) {
-            self.set_replica_phase(id, own_phase);
+            let phase = if uses_last_good { ReplicaPhase::Pending } else { ReplicaPhase::PendingNoRollback };
+            self.set_replica_phase(id, phase);
             self.finish_needless_rollout(&id.vm, &declared);
         }
         Ok(Reply::Done)
+    }
+
+    fn role_of_refused(
+        &self,
+        placement: &Placement,
+        refused: &StorePath,
+        declared: &VmSpec,
+        report: &HoldReport,
+    ) -> RefusedRole {
+        let id = &placement.unit.instance;
+        let replica = usize::from(id.replica);
+        let rollback = self.rollouts.get(&id.vm).filter(|rollout| rollout.is_going_back());
+        let is_declared = declared.runners[replica] == *refused || placement.has_runner_of(declared);
+
+        if rollback.is_some_and(|rollout| rollout.last_good.runners.get(replica) != Some(refused)) {
+            RefusedRole::Abandoned
+        } else if is_declared && !has_data_runner(declared, id, report) {
+            RefusedRole::Declared
+        } else if rollback.is_some() {
+            RefusedRole::RollbackTarget
+        } else {
+            RefusedRole::Outdated
+        }
+    }
+
+    /// Returns the last good spec for a rollout that a hold suspends or creates.
+    fn fallback_spec(&self, id: &InstanceId, declared: &VmSpec, report: &HoldReport) -> VmSpec {
+        if let Some(rollout) = self.rollouts.get(&id.vm)
+            && rollout.phase != RolloutPhase::Probation
+        {
+            return rollout.last_good.clone();
+        }
+        let previous = self.rollback_spec(&id.vm).filter(|spec| has_data_runner(spec, id, report));
+        previous.unwrap_or_else(|| declared.clone())
+    }
+
+    /// Cancels the change of an instance's placement, and gives it the `kept` unit instead, if there is one.
+    fn hold_placement(&mut self, id: &InstanceId, kept: Option<&VmUnit>, report: &HoldReport, at: Timestamp) {
+        if self.running_placement(id).is_none() {
+            self.update_instance(id, |extras| extras.transit.to = None);
+        }
+        self.raise_choice_number(report.data_number);
+
+        let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
+        let placement = placement.expect("only a placed instance is held");
+        placement.hold(kept, at);
+        placement.keeps_running &= report.running.is_some();
+        self.dirty.instances.insert(id.clone());
     }
 
     /// Makes the rollout of a VM wait for a user. Each replica stays with the spec that it has.
@@ -122,10 +157,8 @@ impl State {
                 Some(placement) if !placement.is_refused => placement.has_runner_of(&last_good),
                 _ => self.uses_previous_spec(id),
             };
-            phases.push((
-                id.clone(),
-                if has_last_good { ReplicaPhase::Pending } else { ReplicaPhase::PendingNoRollback },
-            ));
+            let phase = if has_last_good { ReplicaPhase::Pending } else { ReplicaPhase::PendingNoRollback };
+            phases.push((id.clone(), phase));
         }
         for (id, phase) in phases {
             self.set_replica_phase(&id, phase);
@@ -231,6 +264,11 @@ impl Placement {
         // The disruption budget counts a guest that keeps running as down once this time is long past.
         self.placed_at = at;
     }
+}
+
+/// Returns whether `spec` gives an instance the runner that has used its data last.
+fn has_data_runner(spec: &VmSpec, id: &InstanceId, report: &HoldReport) -> bool {
+    spec.runners.get(usize::from(id.replica)) == Some(&report.data_runner)
 }
 
 /// Returns the unit that a host has `reported`, with everything that the cluster has assigned to the `placed` one.
