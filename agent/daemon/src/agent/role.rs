@@ -291,6 +291,7 @@ where
         let mut is_cluster_checked = false;
         let mut is_member = false;
         let mut is_supported = false;
+        let mut is_connected = false;
         let mut is_reconciling = false;
         let mut first_trigger = OfferTrigger::Start;
 
@@ -315,16 +316,18 @@ where
                     }
                     self.offer(&handle, first_trigger, &mut offering);
                 }
-                units = &mut connected, if is_supported && !is_reconciling => {
+                // The API needs the units at an outdated level too, as for `doctor` and `logs`.
+                units = &mut connected, if is_member && !is_connected => {
+                    is_connected = true;
+                    match units {
+                        Ok(units) => self.units = Some(units),
+                        Err(error) => break stop(&handle, &mut ended).await.and(Err(AgentError::Units(error))),
+                    }
+                }
+                () = std::future::ready(()), if is_supported && is_connected && !is_reconciling => {
                     is_reconciling = true;
-                    let started = match units {
-                        Ok(units) => {
-                            self.units = Some(units.clone());
-                            start_reconciler(self, &handle, units, lease.clone(), &mut tasks)
-                        }
-                        Err(error) => Err(AgentError::Units(error)),
-                    };
-                    if let Err(error) = started {
+                    let units = self.units.clone().expect("the units are connected");
+                    if let Err(error) = start_reconciler(self, &handle, units, lease.clone(), &mut tasks) {
                         break stop(&handle, &mut ended).await.and(Err(error));
                     }
                 }

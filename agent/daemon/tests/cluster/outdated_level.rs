@@ -79,6 +79,11 @@ async fn nothing_changes_until_the_last_reachable_agent_is_upgraded() {
         assert!(refused.message().contains("upgrade Blixard on beta and gamma"), "{refused}");
     }
 
+    let status = wait_for_advice(&alpha, "beta and gamma").await;
+    let shown = ["alpha-0", "beta-0"].map(|name| instance(&status, name).unwrap().state.as_str());
+    assert_eq!(shown, ["unknown", "running"]);
+    assert!(status.survival.unwrap().unknown[0].contains("nothing fails over to an upgraded host"));
+
     let _beta = upgrade(&mut hosts[1], beta).await;
     assert_eq!(cluster(&wait_for_advice(&alpha, "gamma").await).feature_level, OUTDATED.0);
 

@@ -52,11 +52,18 @@ pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::Stat
     if let Some(rebooted) = unregistered_reboot(api, handle)? {
         view::leaderless::show_rebooted(&rebooted, &mut reply);
     }
+    let is_level_outdated = handle.outdated_level().is_some();
+    if is_level_outdated {
+        view::upgrade::show_unreported(&upgraded_hosts(handle)?, &mut reply);
+    }
     host_reports::show_suspensions(&reports.borrow(), &mut reply);
     host_reports::show_guests(&reports.borrow(), reply.instances.iter_mut(), &mut reply.problem_details);
     view::snapshots::explain_waits(&mut reply);
 
     let mut survival = check_survival(handle, &api.survival).await?;
+    if is_level_outdated {
+        survival.unknown.insert(0, view::upgrade::NO_FAILOVER.to_owned());
+    }
     if lacks_quorum(&reply) {
         survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
     }
@@ -116,6 +123,15 @@ fn show_upgrade(handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), S
         reply.add_problems(problem);
     }
     Ok(())
+}
+
+/// Returns the names of the hosts that wait for the raise of an outdated level, including this one.
+fn upgraded_hosts(handle: &Handle) -> Result<BTreeSet<String>, Status> {
+    let others = handle.outlook().map_or_default(|upgrade| upgrade.awaited_by);
+    let names = handle.read(|state, raft_status| {
+        others.into_iter().chain([raft_status.node]).map(|node| state.name_of(node)).collect()
+    });
+    names.map_err(|error| to_status(&error))
 }
 
 /// Marks the reachable servers that do not follow the leader as out of sync, and adds their problems.

@@ -1,5 +1,7 @@
 //! The cluster's next feature level, and the hosts that block it.
 
+use std::collections::BTreeSet;
+
 use blixard_cluster::server::{OutdatedLevel, TICK};
 use blixard_core::state::State;
 use blixard_core::upgrade::PendingUpgrade;
@@ -8,7 +10,11 @@ use blixard_model::manifest::Manifest;
 use blixard_model::types::Timestamp;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
+
+/// What no prediction of a host's loss considers while the cluster's level is outdated.
+pub const NO_FAILOVER: &str = "at this feature level, nothing fails over to an upgraded host, or while one leads";
 
 /// Returns the progress towards the next feature level, as of `now`.
 pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto::Upgrade {
@@ -34,6 +40,28 @@ pub fn outdated_problem(outdated: &OutdatedLevel) -> Problem {
     let text = outdated.to_string();
     let ErrorText { message, hint } = ErrorText::parse(&text);
     Problem::new(ProblemCode::UpgradeRequired, Subject::Cluster, message, hint.unwrap_or_default())
+}
+
+/// Corrects a status at an outdated level, at which the `upgraded` hosts report nothing and take no lease.
+pub fn show_unreported(upgraded: &BTreeSet<String>, reply: &mut proto::StatusReply) {
+    let mut unknown = BTreeSet::new();
+    for instance in reply.instances.iter_mut().filter(|instance| upgraded.contains(&instance.node)) {
+        if instance.state().is_some_and(|state| !state.has_exited() && state != InstanceState::Pending) {
+            instance.state = InstanceState::Unknown.to_string();
+            instance.since = 0;
+            instance.reason = format!("{} reports no states at the cluster's feature level", instance.node);
+            unknown.insert(instance.name.clone());
+        }
+    }
+    for service in &mut reply.services {
+        service.ready.retain(|replica| !unknown.contains(replica));
+    }
+
+    // The missing leases freeze failover, but the network is not at fault, and the raise ends that.
+    let mut problems = std::mem::take(&mut reply.problem_details);
+    problems.retain(|problem| !problem.is(ProblemCode::FailoverFrozen));
+    reply.problems.clear();
+    reply.add_problems(problems);
 }
 
 /// Returns a problem if manifests are waiting for agent upgrades.
