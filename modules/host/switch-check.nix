@@ -10,6 +10,7 @@
 }:
 let
   previousRelease = "0.5.0";
+  previousLevel = "11";
   path = lib.makeBinPath [
     config.systemd.package
     pkgs.coreutils
@@ -19,7 +20,7 @@ in
 {
   config = lib.mkIf config.services.blixard.enable {
     system.preSwitchChecks.blixard = ''
-      ${pkgs.coreutils}/bin/env PATH=${path} ${pkgs.runtimeShell} ${./switch-check.sh} ${previousRelease} "''${1-}" "''${2-}"
+      ${pkgs.coreutils}/bin/env PATH=${path} ${pkgs.runtimeShell} ${./switch-check.sh} ${previousRelease} ${previousLevel} "''${1-}" "''${2-}"
     '';
   };
 }
